@@ -255,11 +255,12 @@ class SqlRuns(RunStore):
     async def register(self, worker: WorkerRow, queues: Mapping[str, QueueLimits]) -> None:
         declare = f"{ADD_QUEUE} DO UPDATE SET total = excluded.total, per_key = excluded.per_key, is_hidden = false"
         await self._execute(
-            "INSERT INTO casty_worker VALUES (?, ?, ?) "
-            "ON CONFLICT (uid) DO UPDATE SET kinds = excluded.kinds, is_stopping = excluded.is_stopping",
+            "INSERT INTO casty_worker VALUES (?, ?, ?, ?) ON CONFLICT (uid) DO UPDATE "
+            "SET kinds = excluded.kinds, is_stopping = excluded.is_stopping, job_limits = excluded.job_limits",
             worker.uid,
             to_json(worker.kinds),
             worker.is_stopping,
+            to_json(worker.job_limits),
         )
         for name, limits in queues.items():
             # This promotion reads all runs with a key, so it needs a reason.
@@ -274,9 +275,12 @@ class SqlRuns(RunStore):
 
     async def workers(self) -> list[WorkerRow]:
         rows = await self._execute(
-            "SELECT uid, kinds, is_stopping FROM casty_worker JOIN casty_member USING (uid) ORDER BY 1"
+            "SELECT uid, kinds, is_stopping, job_limits FROM casty_worker JOIN casty_member USING (uid) ORDER BY 1"
         )
-        return [WorkerRow(uid, tuple(msgspec.json.decode(kinds)), bool(is_stopping)) for uid, kinds, is_stopping in rows]
+        return [
+            WorkerRow(uid, tuple(msgspec.json.decode(kinds)), bool(is_stopping), msgspec.json.decode(limits))
+            for uid, kinds, is_stopping, limits in rows
+        ]
 
     async def owns_runs(self, uid: int) -> bool:
         return bool(await self._execute("SELECT 1 FROM casty_run WHERE stage = 'held' AND owner = ? LIMIT 1", uid))

@@ -19,7 +19,8 @@ from casty_trio._base.interfaces.workflow_handle import WorkflowInfo, WorkflowSt
 from casty_trio._base.refs.traced_message import TraceContext
 from casty_trio._durable.entities.application_errors import ErrorCodec
 from casty_trio._durable.entities.messages import Raised, Returned
-from casty_trio._stores.runs.records import FORCED_OUTCOME, RunRow
+from casty_trio._stores.runs.contract import RunStore
+from casty_trio._stores.runs.records import FORCED_OUTCOME, RunRow, WorkerRow
 from casty_trio._wire.serialization.protocol_messages import MALFORMED
 from casty_trio._wire.serialization.stored.shown_values import shown_value, without_secrets
 from casty_trio._wire.serialization.stored.state_codec import stored_name
@@ -351,7 +352,20 @@ def count_by_class(messages: Iterable[bytes]) -> dict[str, int]:
     return dict(Counter(stored_name(each).rpartition(":")[2] for each in messages))
 
 
-def info_of(row: RunRow, now: float) -> WorkflowInfo:
+async def workers_for(runs: RunStore, rows: Iterable[RunRow]) -> list[WorkerRow]:
+    """Read the workers, if `info_of` needs them to explain why one of ``rows`` is queued."""
+    return await runs.workers() if any(row.status == "queued" for row in rows) else []
+
+
+def _needs_of_queued(row: RunRow, workers: Iterable[WorkerRow]) -> list[str]:
+    """Describe all that has to be free before a node takes a queued run."""
+    serving = [each for each in workers if row.kind in each.kinds and not each.is_stopping]
+    needs = [f"a place in the queue {row.queue}"] if row.queue else []
+    needs += dict.fromkeys(limit for each in serving for limit in each.job_limits.get(row.kind, ()))
+    return needs or ["max_steps of a node" if serving else "a node that serves it"]
+
+
+def info_of(row: RunRow, now: float, workers: Iterable[WorkerRow]) -> WorkflowInfo:
     """Describe a run for users. ``now`` is the time of the store. Parts that cannot be decoded are left out."""
     state = WorkflowState()
     start = RunStart()
@@ -363,7 +377,7 @@ def info_of(row: RunRow, now: float) -> WorkflowInfo:
     elif row.state is None and row.due is not None and row.due > now:
         waits_for = ["the end of its delay"]
     else:
-        waits_for = [f"a place in the queue {row.queue}" if row.queue else "a node that serves it"]
+        waits_for = _needs_of_queued(row, workers)
     unread = [each.encoded for each in state.inbox] + [each.body for each in row.events if each.action == "send"]
     return WorkflowInfo(
         row.status,

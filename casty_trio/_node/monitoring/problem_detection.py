@@ -160,6 +160,8 @@ def problem_of_queue(queue: QueueReport) -> Problem | None:
         remedy = f"Look at its {count(queue.running, 'running workflow')}, or raise its limits"
     else:
         remedy = "Check that a node serves its workflows"
+    if queue.limit is None or queue.running < queue.limit:
+        remedy += ". It has free places: a queued job shows what else it waits for, such as a thread or a rate"
     text = f"has {waiting}, and has admitted none for {duration_text(queue.standstill)}. {remedy}"
     return Problem("queue", queue.name, "", text, is_severe=False)
 

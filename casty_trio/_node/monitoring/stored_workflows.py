@@ -21,7 +21,7 @@ from casty_trio._node.monitoring.requests import MAX_ROWS, ControlPage, GetWorkf
 from casty_trio._node.monitoring.stored_values import MAX_MESSAGE_LENGTH, MAX_STATE_LENGTH, bounded_value
 from casty_trio._node.monitoring.workflow_filters import affected_statuses
 from casty_trio._stores.runs.contract import RunStore
-from casty_trio._stores.runs.records import RunLookup, RunQuery, RunRow
+from casty_trio._stores.runs.records import RunLookup, RunQuery, RunRow, WorkerRow
 from casty_trio._stores.state_store import is_storable
 from casty_trio._wire.serialization.stored.shown_values import without_secrets
 from casty_trio._wire.serialization.stored.state_codec import encode
@@ -39,6 +39,7 @@ from casty_trio._workflows.records import (
     decode_outcome,
     decode_record,
     info_of,
+    workers_for,
 )
 from casty_trio._workflows.replay.execution import REMEDY
 from casty_trio._workflows.worker.step_retries import STEP_REMEDY
@@ -90,7 +91,9 @@ class StoredWorkflows:
             rows and await self._runs.find(replace(query, before=rows[-1].number, limit=1))
         )
         before = rows[-1].number if has_more else None
-        return Workflows(tuple(_summary(row, now) for row in rows), before, now, types=tuple(await self._runs.count(1)))
+        workers = await workers_for(self._runs, rows)
+        summaries = tuple(_summary(row, now, workers) for row in rows)
+        return Workflows(summaries, before, now, types=tuple(await self._runs.count(1)))
 
     async def counts(self, query: RunQuery) -> dict[str, dict[WorkflowStatus, int]]:
         return await self._runs.count_matches(replace(query, statuses=COUNTED_STATUSES, limit=MAX_COUNT))
@@ -104,7 +107,7 @@ class StoredWorkflows:
         rows = await self._runs.find(page) if statuses else []
         selected = [row for row in rows if _was_listed(row, request, as_of)]
         if request.reason:
-            selected = [row for row in selected if request.reason in _summary(row, as_of).reason]
+            selected = [row for row in selected if request.reason in _summary(row, as_of, ()).reason]
         return selected, replace(request, as_of=as_of, before=rows[-1].number) if rows else None
 
     async def visit(
@@ -152,11 +155,12 @@ class StoredWorkflows:
             still_open.append(OperationDetail("timer", "timer", "delay", "waiting", until=row.due))
         argument = first[0].value if first else start.argument
         outcome = decode_outcome(row.kind, row.outcome) if row.status in ENDED_STATUSES else None
-        summary = _summary(row, now)
+        workers = await workers_for(self._runs, [row])
+        summary = _summary(row, now, workers)
         if isinstance(outcome, Raised) and not summary.reason:
             summary = replace(summary, reason=mask(outcome.text))
         inbox = [each.encoded for each in state.inbox] + [each.body for each in row.events if each.action == "send"]
-        info = info_of(row, now)
+        info = info_of(row, now, workers)
         return WorkflowDetail(
             summary,
             argument=_value(argument, MAX_STATE_LENGTH) if argument else None,
@@ -221,9 +225,9 @@ def _without(remedy: str, reason: str) -> str:
     return reason.removesuffix(f". {remedy}")
 
 
-def _summary(row: RunRow, now: float) -> WorkflowRow:
+def _summary(row: RunRow, now: float, workers: Sequence[WorkerRow]) -> WorkflowRow:
     start, state = _records_of(row)
-    info = info_of(row, now)
+    info = info_of(row, now, workers)
     reason, remedy = _reason_and_remedy(replace(row, reason=info.reason), state)  # its secrets are masked
     is_cancelled = bool(state.cancels) or any(each.action == "cancel" for each in row.events)
     return WorkflowRow(

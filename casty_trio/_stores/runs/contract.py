@@ -7,9 +7,11 @@ A worker takes runs of its types, in this order:
 
 1. Runs with new events that have been taken before. They need no place in their queue, and get none.
 2. Due runs that have a place or no queue, by priority, turn and due time. The runs of a lost node are due.
-3. Due runs that have given up their place, by their due times, as far as their queues have room.
-4. New runs whose delay is over, in the order of J2, as far as their queues have room. For each tenth place of a queue,
-   they go before those of 3.
+3. Due runs that have given up their place, by priority and due time, as far as their queues have room.
+4. New runs whose delay is over, in the order of J2, as far as their queues have room.
+
+Within a queue, priority decides between 3 and 4. At equal priority, they get its places alternately. Among all runs that
+need the same slot, 2 to 4 are equal: the slot goes to the highest priority, and then by turns.
 
 Queues, and the types without a queue, take turns, so no backlog holds up another one. A run that gives up its place keeps
 its key if ``limit_per_key`` is 1. A worker passes over runs of other types, except within such a key.

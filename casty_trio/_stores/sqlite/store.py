@@ -559,6 +559,7 @@ class Database:
         self.waits_for_writer: bool = False
         self._lock_file: IO[bytes] | None = None
         self._guard: FileGuard | None = None
+        self._schema_version = 0
         if read_only:
             if not Path(path).is_file():
                 raise StoreLayoutError(f"{path}: there is no such file. Correct the path, or start a node, which creates it")
@@ -654,6 +655,7 @@ class Database:
         with self._turn(), self._watch():
             try:
                 self._begin()
+                self._drop_statistics()
                 result = work(self.connection)
                 self.connection.execute("COMMIT")
             except BaseException:
@@ -671,6 +673,20 @@ class Database:
             raise
         finally:
             self.waits_for_writer = False
+
+    def _drop_statistics(self) -> None:
+        """Delete the results of an application's ``ANALYZE`` for the tables of the store.
+
+        Statistics of a short queue would make SQLite scan a long one. A connection loads them only with the schema.
+        """
+        execute = self.connection.execute
+        [(version,)] = execute("PRAGMA schema_version")
+        if version == self._schema_version:
+            return
+        for (table,) in execute("SELECT name FROM sqlite_master WHERE name GLOB 'sqlite_stat[14]'").fetchall():
+            execute(f"DELETE FROM {table} WHERE tbl GLOB 'casty_*'")
+            execute("PRAGMA writable_schema = RESET")  # only loads the schema again
+        self._schema_version = version
 
     def _watch(self) -> AbstractContextManager[None]:
         return nullcontext() if self._guard is None else self._guard.watch()

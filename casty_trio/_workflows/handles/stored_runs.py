@@ -32,7 +32,7 @@ from casty_trio._workflows.handles.requests import (
 )
 from casty_trio._workflows.hints import Hint, RunKey, hint_after
 from casty_trio._workflows.outbox_delivery import deliver_commands
-from casty_trio._workflows.records import ENDED_STATUSES, info_of
+from casty_trio._workflows.records import ENDED_STATUSES, info_of, workers_for
 from casty_trio.errors import CastyError, StoreUnavailableError
 
 T = TypeVar("T")
@@ -139,9 +139,9 @@ class StoredRuns:
             case FindRuns(query):
                 rows = await self._call(lambda store: store.runs.find(query))
                 now = await self._call(lambda store: store.runs.current_time()) if rows else 0.0
-                return RunReply(
-                    found=tuple(FoundRun(row.number, row.kind, row.id, row.run_id, info_of(row, now)) for row in rows)
-                )
+                workers = await self._call(lambda store: workers_for(store.runs, rows))
+                found = (FoundRun(row.number, row.kind, row.id, row.run_id, info_of(row, now, workers)) for row in rows)
+                return RunReply(found=tuple(found))
             case ListQueues(name):
                 return RunReply(queues=tuple(await self._call(lambda store: store.runs.queues(name))))
             case ChangeQueue(change):
@@ -184,7 +184,9 @@ class StoredRuns:
                 while _expects_reaction(found := await self._read(key), asked):
                     await anyio.sleep(delay)
                     delay *= 2
-        return RunReply("unknown") if found.row is None else RunReply(info=info_of(found.row, found.now))
+        if (row := found.row) is None:
+            return RunReply("unknown")
+        return RunReply(info=info_of(row, found.now, await self._call(lambda store: workers_for(store.runs, [row]))))
 
     # --- Waiting for ends ---------------------------------------------------------------------------------------------
 

@@ -95,10 +95,12 @@ class Grant(msgspec.Struct, frozen=True):
     Attributes:
         permits: the permits that the node may use, including those that it has reported as held.
         delay: seconds until it should report again, if steps still wait.
+        offer: further free permits that no other node waits for or was offered. The node may take as many jobs.
     """
 
     permits: int
     delay: float
+    offer: int = 0
 
 
 @message("casty_trio.RateState")
@@ -125,6 +127,7 @@ class _Borrower:
     rate: Rate
     number: int = 0
     held: int = 0
+    offer: int = 0
     expires: float = 0.0
     due: float = 0.0
     waiting: list[float] = field(default_factory=list[float])
@@ -174,7 +177,9 @@ class PermitPool:
             self._reserve(new, node.expires, rate, now)
         delay = self._delay(ranks[new] - new + 1, rate, now) if node.waiting else 0.0
         node.due = now + delay
-        return Grant(node.held, delay)
+        claimed = sum(max(each.offer, len(each.waiting)) for each in active.values() if each is not node)
+        node.offer = max(0, min(self._available(rate, now) - claimed, _burst(rate)))
+        return Grant(node.held, delay, node.offer)
 
     def _add_uses(self, times: Iterable[float], rate: Rate) -> None:
         uses = self._uses

@@ -63,12 +63,14 @@ class RateLine:
 
     Attributes:
         due: the time of the next request to the limiter, unless something changes before.
+        offer: the last `Grant.offer`.
     """
 
     def __init__(
         self, name: str, rate: Rate, gateway: EntityGateway, numbers: Iterator[int], clock: Callable[[], float]
     ) -> None:
         self.due: float = math.inf
+        self.offer: int = 0
         self._name = name
         self._rate = rate
         self._gateway = gateway
@@ -180,6 +182,7 @@ class RateLine:
         ``sent`` is the time of the request to which ``grant`` replies. The validity of the permits counts from ``sent``.
         ``may_take`` is True if that request asked for new permits, and False if it only renewed unused permits.
         """
+        self.offer = grant.offer
         loan = self._loan
         took = self._now() - sent
         self._valid_until, self._loan = sent + loan, max(MIN_LOAN, 4 * min(took, REPORT_TIMEOUT))

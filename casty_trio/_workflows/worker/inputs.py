@@ -27,6 +27,7 @@ from casty_trio._workflows.records import (
     decode_record,
     encode_record,
     info_of,
+    workers_for,
 )
 from casty_trio._workflows.replay.execution import End, PauseReason
 from casty_trio._workflows.worker.loading import RunLoader
@@ -172,7 +173,8 @@ class RunInputs:
         [found] = await self._calls.retry(partial(self._calls.store.runs.read, [(kind, workflow_id)]))
         if found.row is None:
             return self._gateway.errors.encode(unknown_workflow(f"{kind}/{workflow_id}"))
-        return Returned(encode_record(info_of(found.row, found.now)))
+        workers = await self._calls.retry(partial(workers_for, self._calls.store.runs, [found.row]))
+        return Returned(encode_record(info_of(found.row, found.now, workers)))
 
     async def _check_calls(self, transaction: WorkflowTransaction) -> None:
         """Pause if the message of a call is set aside. Warn if a call gets no reply for another reason."""

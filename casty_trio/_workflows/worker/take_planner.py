@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import math
 from collections import Counter
+from collections.abc import Iterable
 from typing import Final
 
 from casty_trio._base.event_loop import current_time
-from casty_trio._stores.runs.records import MAX_PAGE_BYTES, ExchangeResult, RunCommit, Take
+from casty_trio._stores.runs.records import MAX_PAGE_BYTES, ExchangeResult, RunCommit, RunRow, Take
 from casty_trio._workflows.steps.limits import NodeLimits
 from casty_trio._workflows.worker.commit_queue import leaves_node
 from casty_trio._workflows.worker.exchange_timer import ExchangeTimer
@@ -42,8 +43,14 @@ class TakePlanner:
         self._clock = clock
         self._paused_at = -math.inf  # the next search for paused runs
 
+    @property
+    def job_limits(self) -> dict[str, list[str]]:
+        return dict(self._limits.jobs.descriptions)
+
     def add_type(self, served: ServedType) -> None:
         self.types[served.type.options.name] = served
+        if served.type.job_step is not None:
+            self._limits.jobs.add(served.type.options.name, served.type.job_step)
         self._paused_at = -math.inf  # its code may continue runs that other code could not
 
     def next_take(self, commits: list[RunCommit]) -> Take | None:
@@ -52,15 +59,24 @@ class TakePlanner:
         if not (self.may_find_work or any(leaves_node(each) or each.commands or not each.keeps_place for each in commits)):
             return None
         self.starting = [run for run in self.starting if run.is_starting]
-        expected = Counter(run.row.needs for run in self.starting)
+        leaving = {each.number for each in commits if leaves_node(each)}
+        expected = self._count_slots(run.row for run in self.starting if run.row.number not in leaving)
         limit = max(0, min(self._limits.free_steps() - len(self.starting), MAX_TAKEN))
         slots = {name: max(0, free - expected[name]) for name, free in self._limits.free_slots().items()}
-        return Take(limit, dict.fromkeys(self.types, limit), slots, current_time() >= self._paused_at)
+        kinds = {kind: self._limits.jobs.needs.get(kind, ()) for kind in self.types}
+        return Take(limit, kinds, slots, current_time() >= self._paused_at)
+
+    def _count_slots(self, rows: Iterable[RunRow]) -> Counter[str]:
+        needs = self._limits.jobs.needs
+        return Counter([name for row in rows for name in {row.needs, *needs.get(row.kind, ())}])
 
     def after_take(self, take: Take, result: ExchangeResult) -> None:
         """Plan the next take."""
         # A take that has used up the room, or a slot, may have left runs behind.
         self.may_find_work = len(result.taken) >= take.limit or any(row.needs for row in result.taken)
+        if self._limits.jobs.needs and not self.may_find_work:
+            used = self._count_slots(result.taken)
+            self.may_find_work = any(used[name] >= free for name, free in take.slots.items())
         if not take.limit and self.starting and self._limits.free_steps() and result.verdicts:
             self._timer.wake()  # the starting runs may turn out to need no slot
         self.next_due = math.inf if result.next_due is None else result.next_due

@@ -10,14 +10,16 @@ import pytest
 import trio
 
 from casty_trio import MemoryStore, PostgresStore
-from casty_trio._stores.runs.records import QueueLimits, RunCommand, RunQuery, WorkerRow
+from casty_trio._stores.runs.records import QueueLimits, RunCommand, RunQuery, Take, WorkerRow
 from casty_trio._stores.sql_store import SqlStore
 from tests.stores.postgres import new_database, query
-from tests.stores.runs.rows import TAKE, commit, empty_store, end, shared_database, start
+from tests.stores.runs.rows import commit, empty_store, end, shared_database, start
 
 pytestmark = pytest.mark.extended
 
 BACKLOG = 1_000
+
+TAKE = Take(100, {"job": (), "sync": ("thread",)}, {"thread": 0})
 
 READ_ENTRIES = """
 SELECT sum(pg_stat_get_xact_tuples_returned(oid)) FROM pg_class
@@ -65,30 +67,40 @@ async def cost(store: SqlStore, work: Callable[[], Awaitable[None]], counter: Li
     return int(after - before)
 
 
-@pytest.mark.parametrize("statistics", ["sqlite", "none", "empty", "small", "full"])
-def test_job_reads_no_backlog(statistics: str) -> None:
+@pytest.mark.parametrize("statistics", ["none", "empty", "small", "full"])
+@pytest.mark.parametrize("kind", ["sqlite", "postgres"])
+def test_job_reads_no_backlog(kind: str, statistics: str) -> None:
     """J4"""
-    database = "" if statistics == "sqlite" else new_database()
+    database = "" if kind == "sqlite" else new_database()
+
+    async def analyze(store: SqlStore) -> None:
+        if database:
+            query(database, "ANALYZE" if statistics == "full" else "VACUUM ANALYZE")
+        else:
+            await store._execute("ANALYZE")
+            await store.runs.apply([])  # loading the schema is no cost of a job
 
     async def main() -> None:
         async with empty_store(database) as store:
             if statistics == "empty":
-                query(database, "VACUUM ANALYZE")
+                await analyze(store)
             await store.runs.register(WorkerRow(1, ("job",)), {"jobs": QueueLimits(9, 1), "full": QueueLimits(1)})
             await store.runs.apply([start("blocker", key="blocked"), start("holder", queue="full")])
             await store.runs.exchange(2, [], TAKE)
             if statistics == "small":
-                query(database, "VACUUM ANALYZE")
-            small = await cost(store, partial(run_jobs, store, "x"))
+                await analyze(store)
             shapes: list[dict[str, object]] = [
                 {"key": "blocked"},
                 {"queue": "full"},
                 {"kind": "other"},
+                {"kind": "sync", "queue": "threads"},
                 {"key": "free", "delay": 1e6},
             ]
+            await store.runs.apply([start(f"head {n}", **shape) for n, shape in enumerate(shapes)])  # each line has a cost
+            small = await cost(store, partial(run_jobs, store, "x"))
             await store.runs.apply([start(str(n), **shape) for n, shape in enumerate(shapes * BACKLOG)])
             if statistics == "full":
-                query(database, "ANALYZE")
+                await analyze(store)
             assert await cost(store, partial(run_jobs, store, "y")) < small + BACKLOG / 3
 
     trio.run(main)

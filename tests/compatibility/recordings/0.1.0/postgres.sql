@@ -307,8 +307,12 @@ BEGIN
         CASE stage WHEN 'new' THEN greatest(number, (_quotas[array_position(_queues, queue)]).keyless_turn) ELSE turn END,
         number
     LIMIT 1;
-    IF _best.stage = 'returning' AND mod((_quotas[array_position(_queues, _best.queue)]).admitted + 1, 10) = 0 THEN
-        _heads := ARRAY(SELECT f FROM unnest(_heads) AS f WHERE queue = _best.queue AND stage IN ('new', 'first'));
+    IF _best.stage = 'returning' THEN -- at equal priority, each second place goes to a new run
+        _heads := ARRAY(
+            SELECT f FROM unnest(_heads) AS f WHERE queue = _best.queue AND stage IN ('new', 'first')
+                AND (rank < _best.rank
+                    OR (rank = _best.rank AND mod((_quotas[array_position(_queues, queue)]).admitted, 2) = 1))
+        );
         IF cardinality(_heads) > 0 THEN RETURN "casty_trio".casty_choose(_heads, _served, _queues, _quotas); END IF;
     END IF;
     IF _best.stage <> 'new' THEN RETURN _best; END IF;
@@ -318,6 +322,23 @@ BEGIN
         THEN _best := _run; END IF;
     END LOOP;
     RETURN _best;
+END $$;
+CREATE FUNCTION casty_trio.casty_choose_for_slots(_heads casty_trio.casty_waiting[], _served text[], _queues text[], _quotas casty_trio.casty_quota[], _kinds jsonb, OUT _run casty_trio.casty_waiting, OUT _turns text[]) RETURNS record
+    LANGUAGE plpgsql
+    AS $$
+DECLARE _rival "casty_trio".casty_waiting := "casty_trio".casty_choose(_heads, _served, _queues, _quotas); _slots text[];
+BEGIN
+    _run := _rival;
+    _turns := ARRAY[_run.source];
+    _slots := "casty_trio".casty_slots(_run, _kinds);
+    IF _slots = '{}' THEN RETURN; END IF;
+    IF cardinality(_heads) > 1 THEN
+        SELECT * INTO _rival FROM unnest(_heads) WHERE needs = ANY(_slots) OR jsonb_exists_any(_kinds->kind, _slots)
+        ORDER BY rank, array_position(_served, (_kinds->>kind) || source) NULLS FIRST, number LIMIT 1;
+    END IF;
+    _turns := _turns || ((_kinds->>_rival.kind) || _rival.source);
+    IF _rival.source = _run.source THEN RETURN; END IF;
+    _run := "casty_trio".casty_choose(ARRAY(SELECT f FROM unnest(_heads) AS f WHERE source = _rival.source), _served, _queues, _quotas);
 END $$;
 CREATE FUNCTION casty_trio.casty_commit_runs(_uid bigint, _commits casty_trio.casty_commit[], OUT _verdicts text[], OUT _stored bigint[], OUT _touched bigint[]) RETURNS record
     LANGUAGE plpgsql
@@ -524,7 +545,7 @@ BEGIN
     SELECT stage, queue, kind, needs, rank, turn, number, key, arrival, length(start) + coalesce(length(state), 0),
     CASE stage WHEN 'ready' THEN 's' || needs || ' ' ELSE '' END
         || CASE queue WHEN '' THEN 't' || kind ELSE 'q' || queue END INTO _run FROM "casty_trio".casty_run
-    WHERE stage IN ('woken', 'ready', 'returning', 'new', 'first') AND (stage, queue, kind, needs) = (_run.stage, _run.queue, _run.kind, _run.needs)
+    WHERE stage || '' IN ('woken', 'ready', 'returning', 'new', 'first') AND (stage, queue, kind, needs) = (_run.stage, _run.queue, _run.kind, _run.needs)
         AND (rank, turn, number) > (_run.rank, _run.turn, _run.number)
     ORDER BY rank, turn, number LIMIT 1;
     RETURN CASE WHEN FOUND THEN ARRAY[_run] END;
@@ -549,7 +570,7 @@ BEGIN
     WHERE stage = 'held' AND owner = _uid AND is_busy AND _was_stopping IS NOT true;
     UPDATE "casty_trio".casty_run SET stage = CASE WHEN place > 0 THEN 'ready'
     WHEN event_count > events_seen OR status = 'paused' THEN 'woken' ELSE 'returning' END, owner = 0, is_busy = false, is_hung = false, needs = '',
-        due = date_part('epoch', now()), turn = date_part('epoch', now()), arrival = date_part('epoch', now()), rank = CASE WHEN place > 0 THEN -priority ELSE 0 END
+        due = date_part('epoch', now()), turn = date_part('epoch', now()), arrival = date_part('epoch', now()), rank = -priority
     WHERE stage = 'held' AND owner = _uid;
 END $$;
 CREATE FUNCTION casty_trio.casty_hold(_uid bigint, _numbers bigint[], _places bigint[]) RETURNS void
@@ -558,10 +579,33 @@ CREATE FUNCTION casty_trio.casty_hold(_uid bigint, _numbers bigint[], _places bi
 BEGIN
     IF _numbers = '{}' THEN RETURN; END IF;
     UPDATE "casty_trio".casty_run SET stage = 'held', owner = _uid, is_busy = true, needs_until = NULL, unique_value = NULL,
+        needs = CASE stage WHEN 'first' THEN '' ELSE needs END,
         place = coalesce(_places[array_position(_numbers, number)], place),
         status = CASE WHEN status = 'queued' AND coalesce(_places[array_position(_numbers, number)], place) > 0
             THEN 'running' ELSE status END
     WHERE number = ANY(_numbers) AND owner = 0;
+END $$;
+CREATE FUNCTION casty_trio.casty_hold_back(_quota casty_trio.casty_quota, _run casty_trio.casty_waiting, _kinds jsonb, _full text[]) RETURNS text
+    LANGUAGE plpgsql
+    AS $$
+DECLARE
+    _now float8 := date_part('epoch', clock_timestamp()); -- the run may be newer than now()
+    _reserved integer := 0;
+    _head "casty_trio".casty_waiting; _needs text;
+BEGIN
+    IF NOT "casty_trio".casty_key_has_room(_quota, _run.key, _run.stage = 'first') THEN RETURN ''; END IF;
+    IF _run.stage = 'returning' THEN RETURN NULL; END IF;
+    FOREACH _head IN ARRAY "casty_trio".casty_fifo_heads(_run.queue, _run.key) LOOP
+        CONTINUE WHEN _head.stage = 'blocked' OR (_head.stage = 'delayed' AND _head.arrival > _now);
+        CONTINUE WHEN (_head.arrival, _head.number) >= (_run.arrival, _run.number);
+        IF _quota.per_key = 1 OR _head.kind = _run.kind THEN RETURN ''; END IF;
+        CONTINUE WHEN NOT jsonb_exists(_kinds, _head.kind);
+        IF NOT jsonb_exists_any(_kinds->_head.kind, _full) THEN _needs := coalesce(_needs, 'after/' || _head.kind); END IF;
+        _reserved := _reserved + 1;
+    END LOOP;
+    IF _needs IS NOT NULL OR _reserved = 0 THEN RETURN _needs; END IF;
+    _quota.per_key := _quota.per_key - _reserved;
+    RETURN CASE WHEN _quota.per_key <= 0 THEN '' WHEN NOT "casty_trio".casty_key_has_room(_quota, _run.key, false) THEN '' END;
 END $$;
 CREATE FUNCTION casty_trio.casty_is_full(_number bigint, _count integer, _size bigint) RETURNS boolean
     LANGUAGE plpgsql
@@ -569,20 +613,6 @@ CREATE FUNCTION casty_trio.casty_is_full(_number bigint, _count integer, _size b
 BEGIN
     RETURN _count + count(*) >= 1000 OR _size + coalesce(sum(length(body)), 0) > 2097152
     FROM "casty_trio".casty_run_event WHERE run = _number AND action = 'send';
-END $$;
-CREATE FUNCTION casty_trio.casty_key_admits(_quota casty_trio.casty_quota, _run casty_trio.casty_waiting, _kinds text[]) RETURNS boolean
-    LANGUAGE plpgsql
-    AS $$
-DECLARE _head "casty_trio".casty_waiting; _now float8 := date_part('epoch', clock_timestamp()); -- the run may be newer than now()
-BEGIN
-    IF NOT "casty_trio".casty_key_has_room(_quota, _run.key, _run.stage = 'first') THEN RETURN false; END IF;
-    IF _run.stage = 'returning' THEN RETURN true; END IF;
-    FOREACH _head IN ARRAY "casty_trio".casty_fifo_heads(_run.queue, _run.key) LOOP
-        CONTINUE WHEN _head.stage = 'blocked' OR (_head.stage = 'delayed' AND _head.arrival > _now);
-        IF (_head.arrival, _head.number) < (_run.arrival, _run.number) AND (_quota.per_key = 1 OR _head.kind = ANY(_kinds))
-        THEN RETURN false; END IF;
-    END LOOP;
-    RETURN true;
 END $$;
 CREATE FUNCTION casty_trio.casty_key_has_room(_quota casty_trio.casty_quota, _key text, _is_new boolean) RETURNS boolean
     LANGUAGE plpgsql
@@ -611,13 +641,13 @@ DECLARE _run "casty_trio".casty_waiting; _heads "casty_trio".casty_waiting[] := 
 BEGIN
     SELECT stage, queue, kind, needs, rank, turn, number, key, arrival, length(start) + coalesce(length(state), 0),
     CASE stage WHEN 'ready' THEN 's' || needs || ' ' ELSE '' END
-        || CASE queue WHEN '' THEN 't' || kind ELSE 'q' || queue END INTO _run FROM "casty_trio".casty_run WHERE stage IN ('woken', 'ready', 'returning', 'new', 'first') ORDER BY stage, queue, kind, needs, rank, turn, number LIMIT 1;
+        || CASE queue WHEN '' THEN 't' || kind ELSE 'q' || queue END INTO _run FROM "casty_trio".casty_run WHERE stage || '' IN ('woken', 'ready', 'returning', 'new', 'first') ORDER BY stage, queue, kind, needs, rank, turn, number LIMIT 1;
     WHILE FOUND LOOP
         IF _run.kind = ANY(_kinds) THEN _heads := _heads || _run; END IF;
         SELECT stage, queue, kind, needs, rank, turn, number, key, arrival, length(start) + coalesce(length(state), 0),
     CASE stage WHEN 'ready' THEN 's' || needs || ' ' ELSE '' END
         || CASE queue WHEN '' THEN 't' || kind ELSE 'q' || queue END INTO _run FROM "casty_trio".casty_run
-        WHERE stage IN ('woken', 'ready', 'returning', 'new', 'first') AND (stage, queue, kind, needs) > (_run.stage, _run.queue, _run.kind, _run.needs) ORDER BY stage, queue, kind, needs, rank, turn, number LIMIT 1;
+        WHERE stage || '' IN ('woken', 'ready', 'returning', 'new', 'first') AND (stage, queue, kind, needs) > (_run.stage, _run.queue, _run.kind, _run.needs) ORDER BY stage, queue, kind, needs, rank, turn, number LIMIT 1;
     END LOOP;
     RETURN _heads;
 END $$;
@@ -687,7 +717,7 @@ BEGIN
     _owner := 0;
     _arrival := coalesce(_commit.due, date_part('epoch', now()));
     _turn := CASE WHEN _has_events THEN date_part('epoch', now()) ELSE _arrival END;
-    _rank := CASE WHEN _place > 0 AND NOT _has_events THEN -_priority ELSE 0 END;
+    _rank := CASE WHEN _has_events THEN 0 ELSE -_priority END;
     _stage := CASE WHEN _has_events THEN 'woken' WHEN (_commit.due <= date_part('epoch', now())) IS NOT true THEN 'sleeping'
         WHEN _place > 0 THEN 'ready' ELSE 'returning' END;
 END $$;
@@ -721,11 +751,15 @@ BEGIN
         "casty_trio".casty_fifo_heads(_quota.name, _key, _until => 'n' || _taken.kind) -- skips the index entries of earlier taken runs
         || "casty_trio".casty_fifo_heads(_quota.name, _key, 'n' || _taken.kind, _taken.arrival, _taken.number)
     END LOOP
-        CONTINUE WHEN NOT CASE _head.stage WHEN 'delayed' THEN false WHEN 'first' THEN _ends_turn
+        CONTINUE WHEN NOT CASE _head.stage WHEN 'delayed' THEN false
+            WHEN 'first' THEN _head.needs <> ''
+                OR (_ends_turn AND (_head.arrival, _head.number) > (_taken.arrival, _taken.number))
             ELSE "casty_trio".casty_key_has_room(_quota, _key, _head.stage = 'behind') END;
         UPDATE "casty_trio".casty_run SET stage = CASE stage WHEN 'blocked' THEN 'returning' ELSE 'first' END,
-            turn = CASE stage WHEN 'blocked' THEN turn ELSE nextval('"casty_trio".casty_run_number_seq') END
-        WHERE number = _head.number AND stage = _head.stage RETURNING stage, turn INTO _head.stage, _head.turn;
+            turn = CASE stage WHEN 'blocked' THEN turn ELSE nextval('"casty_trio".casty_run_number_seq') END,
+            needs = CASE stage WHEN 'blocked' THEN needs ELSE '' END
+        WHERE number = _head.number AND stage = _head.stage
+        RETURNING stage, turn, needs INTO _head.stage, _head.turn, _head.needs;
         IF FOUND THEN _moved := _moved || _head; END IF;
     END LOOP;
     RETURN _moved;
@@ -823,6 +857,18 @@ BEGIN
     WHERE number = ANY(_touched) AND stage = 'ended' GROUP BY queue;
     _owners := ARRAY(SELECT DISTINCT owner FROM "casty_trio".casty_run WHERE number = ANY(_touched) AND stage <> 'ended');
 END $$;
+CREATE FUNCTION casty_trio.casty_slots(_run casty_trio.casty_waiting, _kinds jsonb) RETURNS text[]
+    LANGUAGE plpgsql
+    AS $$
+DECLARE _slots text[] := '{}';
+BEGIN
+    IF _run.stage = 'woken' THEN RETURN _slots; END IF;
+    FOR _index IN 0 .. jsonb_array_length(_kinds->_run.kind) - 1 LOOP
+        _slots := _slots || (_kinds->_run.kind->>_index);
+    END LOOP;
+    IF _run.stage = 'first' OR _run.needs = '' OR _run.needs = ANY(_slots) THEN RETURN _slots; END IF;
+    RETURN _slots || _run.needs;
+END $$;
 CREATE FUNCTION casty_trio.casty_store_commits(_commits casty_trio.casty_commit[], _numbers bigint[], OUT _touched bigint[]) RETURNS bigint[]
     LANGUAGE plpgsql
     AS $$
@@ -858,19 +904,28 @@ CREATE FUNCTION casty_trio.casty_take(_uid bigint, _take jsonb, _bytes bigint, _
     AS $$
 DECLARE
     _kinds text[] := ARRAY(SELECT jsonb_object_keys(_take->'kinds'));
-    _heads "casty_trio".casty_waiting[] := "casty_trio".casty_line_heads(_kinds);
+    _heads "casty_trio".casty_waiting[] := "casty_trio".casty_without_full_queues("casty_trio".casty_line_heads(_kinds));
     _room bigint := _take->'limit';
-    _used text[] := '{}'; -- for each taken run, the limit that it counts towards
+    _room_for_woken integer := 100;
+    _needs jsonb := _take->'kinds';
+    _used text[] := '{}'; -- a name for each slot that is taken or reserved
+    _full text[] := ARRAY(SELECT key FROM jsonb_each(_take->'slots') WHERE value = '0');
+    _reserved text[] := '{}'; -- the sources and types whose head lacks a slot
     _queues text[] := '{}';
     _quotas "casty_trio".casty_quota[] := '{}';
     _places bigint[] := '{}';
     _passed_over integer := 0;
-    _number bigint;
-    _run "casty_trio".casty_waiting; _quota "casty_trio".casty_quota; _use text; _limit bigint; _needs_place boolean; _lock text;
+    _run "casty_trio".casty_waiting; _quota "casty_trio".casty_quota; _choice record; _slots text[]; _name text;
+    _needs_place boolean; _lock text; _wait text; _number bigint;
 BEGIN
     _taken := '{}';
     WHILE cardinality(_heads) > 0 AND _passed_over < 1000 AND _bytes < 4194304 LOOP
-        _run := "casty_trio".casty_choose(_heads, _served, _queues, _quotas);
+        IF _full <> '{}' THEN -- a busy node locks no queue
+            PERFORM FROM unnest(_heads) WHERE stage = 'woken' OR NOT jsonb_exists_any(_needs->kind, _full) LIMIT 1;
+            EXIT WHEN NOT FOUND;
+        END IF;
+        _choice := "casty_trio".casty_choose_for_slots(_heads, _served, _queues, _quotas, _needs);
+        _run := _choice._run;
         EXIT WHEN _room <= 0 AND _run.stage <> 'woken';
         _needs_place := _run.queue <> '' AND _run.stage NOT IN ('woken', 'ready');
         IF _needs_place AND _run.queue <> ALL(_queues) THEN
@@ -883,48 +938,65 @@ BEGIN
         _quota := _quotas[array_position(_queues, _run.queue)];
         IF _has_due_timers AND _needs_place AND _run.stage = 'new' THEN
             IF (
-SELECT count(*) = 1000 OR count(*) FILTER (WHERE stage = 'delayed' AND queue = _run.queue) > 0 FROM (
-    SELECT stage, queue FROM "casty_trio".casty_run WHERE stage IN ('delayed', 'sleeping') AND due IS NOT NULL AND due <= date_part('epoch', now()) AND due < _run.arrival
-    ORDER BY due LIMIT 1000
-) AS late
+SELECT arrival <= date_part('epoch', now()) AND arrival < _run.arrival FROM "casty_trio".casty_run WHERE queue <> '' AND stage = 'delayed' AND queue = _run.queue
+ORDER BY arrival LIMIT 1
 ) THEN _quota.room := 0; END IF;
         END IF;
         IF _needs_place AND _quota.room <= 0 THEN
-            _heads := ARRAY(SELECT f FROM unnest(_heads) AS f WHERE queue <> _run.queue);
+            _heads := ARRAY(SELECT f FROM unnest(_heads) AS f WHERE source <> _run.source);
             CONTINUE;
         END IF;
         _heads := array_remove(_heads, _run);
-        IF _run.stage = 'woken' THEN _use := 'events'; _limit := 100;
-        ELSIF _run.stage IN ('new', 'first') THEN _use := 'kind ' || _run.kind; _limit := _take->'kinds'->_run.kind;
-        ELSE _use := 'slot ' || _run.needs; _limit := _take->'slots'->_run.needs;
-        END IF;
-        CONTINUE WHEN _run.kind <> ALL(_kinds) OR cardinality(array_positions(_used, _use)) >= _limit;
+        CONTINUE WHEN CASE _run.stage WHEN 'woken' THEN _room_for_woken = 0
+            ELSE _run.needs = ANY(_full) OR _run.source || ' ' || _run.kind = ANY(_reserved) END;
+        CONTINUE WHEN _run.stage = 'first' AND _run.needs <> ''
+            AND NOT jsonb_exists_any(_needs->substr(_run.needs, 7), _full); -- the earlier run goes first
         _heads := _heads || "casty_trio".casty_follower(_run);
         CONTINUE WHEN _run.number = ANY(_taken);
-        _lock := "casty_trio".casty_lock_waiting(_run);
+        _slots := "casty_trio".casty_slots(_run, _needs);
+        _lock := CASE WHEN _slots && _full AND _run.key = '' THEN 'needless' ELSE "casty_trio".casty_lock_waiting(_run) END;
+        _wait := CASE WHEN _lock = 'locked' AND _needs_place AND _run.key <> ''
+            THEN "casty_trio".casty_hold_back(_quota, _run, _needs, _full) END;
         IF _lock = 'busy' THEN
             _has_rest := true;
             _passed_over := _passed_over + 1;
             IF _run.stage <> 'first' THEN _quota.room := 0; END IF; -- no run of its queue may overtake it
         ELSIF _lock = 'gone' THEN
             CONTINUE;
-        ELSIF _needs_place AND _run.key <> '' AND NOT "casty_trio".casty_key_admits(_quota, _run, _kinds) THEN
-            UPDATE "casty_trio".casty_run SET stage = CASE stage WHEN 'first' THEN 'behind' ELSE 'blocked' END WHERE number = _run.number;
+        ELSIF _wait IS NOT NULL THEN
+            UPDATE "casty_trio".casty_run SET needs = CASE stage WHEN 'first' THEN _wait ELSE needs END,
+                stage = CASE WHEN _wait <> '' THEN stage WHEN stage = 'first' THEN 'behind' ELSE 'blocked' END
+            WHERE number = _run.number;
             _passed_over := _passed_over + 1;
+        ELSIF _slots && _full THEN
+            _reserved := _reserved || (_run.source || ' ' || _run.kind);
+            _quota.room := _quota.room - 1;
+            FOREACH _name IN ARRAY _slots LOOP
+    EXIT WHEN _name = ANY(_full);
+    _used := _used || _name;
+    IF cardinality(array_positions(_used, _name)) >= (_take->'slots'->_name)::bigint THEN _full := _full || _name; END IF;
+END LOOP;
         ELSE
             _taken := _taken || _run.number;
             _bytes := _bytes + _run.size;
             _places := _places || CASE WHEN _needs_place THEN _quota.admitted + 1 WHEN _run.queue = '' THEN 1 END;
-            _used := _used || _use;
+            FOREACH _name IN ARRAY _slots LOOP
+    EXIT WHEN _name = ANY(_full);
+    _used := _used || _name;
+    IF cardinality(array_positions(_used, _name)) >= (_take->'slots'->_name)::bigint THEN _full := _full || _name; END IF;
+END LOOP;
+            _room_for_woken := _room_for_woken - (_run.stage = 'woken')::int;
             _room := _room - (_run.stage <> 'woken')::int;
             CONTINUE WHEN _run.stage = 'woken';
-            _served := array_remove(_served, _run.source) || _run.source;
+            FOREACH _name IN ARRAY _choice._turns LOOP _served := array_remove(_served, _name) || _name; END LOOP;
             CONTINUE WHEN NOT _needs_place;
             _quota.room := _quota.room - 1;
             _quota.admitted := _quota.admitted + 1;
             IF _run.key <> '' THEN
                 PERFORM "casty_trio".casty_hold(_uid, ARRAY[_run.number], ARRAY[_quota.admitted]); -- the promotion has to count it
-                _heads := _heads || "casty_trio".casty_promote(_quota, _run.key, _run);
+                _heads := _heads || ARRAY(
+                    SELECT f FROM unnest("casty_trio".casty_promote(_quota, _run.key, _run)) AS f WHERE kind = ANY(_kinds)
+                );
             ELSIF _run.stage = 'new' THEN
                 _quota.keyless_turn := nextval('"casty_trio".casty_run_number_seq');
             END IF;
@@ -971,6 +1043,21 @@ BEGIN
     END IF;
     INSERT INTO "casty_trio".casty_waiter VALUES (_run.number, _command.sender, _command.call_id) ON CONFLICT DO NOTHING;
     RETURN NULL;
+END $$;
+CREATE FUNCTION casty_trio.casty_without_full_queues(_heads casty_trio.casty_waiting[]) RETURNS casty_trio.casty_waiting[]
+    LANGUAGE plpgsql
+    AS $$
+BEGIN
+    IF cardinality(_heads) <= 1 THEN RETURN _heads; END IF;
+    RETURN ARRAY(
+        SELECT head FROM unnest(_heads) AS head WHERE head.queue = '' OR head.stage IN ('woken', 'ready') OR (
+            SELECT NOT is_paused AND (total IS NULL OR (
+                SELECT place FROM "casty_trio".casty_run WHERE queue <> '' AND queue = head.queue AND place >= first_place
+                ORDER BY place OFFSET total - 1 LIMIT 1
+            ) IS NULL)
+            FROM (SELECT nullif(coalesce(total_override, total), 0), nullif(coalesce(per_key_override, per_key), 0), is_paused, first_place FROM "casty_trio".casty_queue WHERE name = head.queue) AS q(total, per_key)
+        )
+    );
 END $$;
 CREATE TABLE casty_trio.casty_age (
     id integer NOT NULL,
@@ -1201,7 +1288,8 @@ CREATE TABLE casty_trio.casty_waiter (
 CREATE TABLE casty_trio.casty_worker (
     uid bigint NOT NULL,
     kinds text NOT NULL COLLATE pg_catalog."C",
-    is_stopping boolean DEFAULT false NOT NULL
+    is_stopping boolean DEFAULT false NOT NULL,
+    job_limits text NOT NULL COLLATE pg_catalog."C"
 );
 CREATE TABLE casty_trio.casty_writer (
     uid bigint NOT NULL
@@ -1210,92 +1298,92 @@ ALTER TABLE ONLY casty_trio.casty_deletion ALTER COLUMN "position" SET DEFAULT n
 ALTER TABLE ONLY casty_trio.casty_message ALTER COLUMN "position" SET DEFAULT nextval('casty_trio.casty_message_position_seq'::regclass);
 ALTER TABLE ONLY casty_trio.casty_run ALTER COLUMN number SET DEFAULT nextval('casty_trio.casty_run_number_seq'::regclass);
 INSERT INTO casty_trio.casty_age VALUES (1, 14);
-INSERT INTO casty_trio.casty_cluster VALUES ('shop', 2, 153823291990341, 'D2AyJ-EF98jQ8QrYLsYib9GUDnVqp8CPcaTsj78WG6Q', true);
-INSERT INTO casty_trio.casty_entity VALUES ('', 'ledger', 0, 0, 0, 0, 1, 1603666213032541547, NULL, 0, false, 0, NULL, NULL);
-INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '000', 0, 0, 0, 412268036985710991, 0, 0, NULL, 0, false, 0, 0, NULL);
-INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '001', 0, 0, 0, 412268036985710991, 0, 0, NULL, 0, false, 0, 0, NULL);
-INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '002', 0, 0, 0, 412268036985710991, 0, 0, NULL, 0, false, 0, 0, NULL);
-INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '005', 0, 0, 0, 412268036985710991, 1, 0, '\x93aa536861726564446174610196040005919292cf00000c7c399df4c90196a473616c65a0a4666c6167c40000c2c090', 1, false, 0, NULL, '');
-INSERT INTO casty_trio.casty_entity VALUES ('', 'total', 0, 0, 0, 0, 1, 5991801753400564055, '\x93a3696e740128', 1, false, 0, NULL, '');
-INSERT INTO casty_trio.casty_entity VALUES ('Account', 'bob', 153823291990341, 10000000001, 3, 0, 0, 4581277156893830827, NULL, 0, false, 0, 0, NULL);
-INSERT INTO casty_trio.casty_entity VALUES ('Account', 'ann', 153823291990341, 10000000001, 4, 0, 2, 4530792350436078907, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7478a6737461747573a46f70656ea56e6f74657390', 2, false, 0, NULL, 'status:1');
-INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '259', 0, 0, 0, 412268036985710991, 1, 0, '\x93aa5368617265644461746101960400cd0103919292cf00000c7c399df4c90396a56d6f74746fa0a87265676973746572c41293a373747201ab74656120666f7220616c6ccf000001726d2d9dbac2c090', 1, false, 0, NULL, '');
-INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '350', 0, 0, 0, 412268036985710991, 1, 0, '\x93aa5368617265644461746101960400cd015e919292cf00000c7c399df4c90596a673636f726573a3616e6ea7636f756e746572c4010400c2c090', 1, false, 0, NULL, '');
-INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '438', 0, 0, 0, 412268036985710991, 1, 0, '\x93aa5368617265644461746101960400cd01b6919292cf00000c7c399df4c90496a662616e6e6564a0a3736574c40a93a373747201a365766500c2c090', 1, false, 0, NULL, '');
-INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '490', 0, 0, 0, 412268036985710991, 1, 0, '\x93aa5368617265644461746101960400cd01ea919292cf00000c7c399df4c90296a6766973697473a0a7636f756e746572c4010300c2c090', 1, false, 0, NULL, '');
-INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '512', 0, 0, 0, 412268036985710991, 1, 0, '\x93aa5368617265644461746101960400cd02009081cf00000c7c399df4c90590', 1, false, 0, NULL, '');
-INSERT INTO casty_trio.casty_entity VALUES ('casty_trio.Schedule', 'yearly', 153823291990341, 10000000001, 109, 0, 1, 4523849267728049245, '\x93b863617374795f7472696f2e5363686564756c6553746174650188aa646566696e6974696f6e85a8776f726b666c6f77a75061636b696e67a47768656e92af63617374795f7472696f2e43726f6e83a474797065a463726f6eaa65787072657373696f6ea930203920312031202aa47a6f6e65ad4575726f70652f4265726c696ea8617267756d656e74c405a467696674a36b6579c0a87072696f7269747900ab69735f6465636c61726564c2a969735f706175736564c2a86e6578745f72756ecb41d7fbb5a0000000a472756e7390a77374617274656400a7736b697070656400ac6465636c61726174696f6e73c0', 1, false, 0, NULL, '');
-INSERT INTO casty_trio.casty_entity VALUES ('Account', 'child', 153823291990341, 10000000001, 4, 0, 1, 640405136134353815, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
-INSERT INTO casty_trio.casty_entity VALUES ('Account', 'parent', 153823291990341, 10000000001, 4, 0, 1, 4436009101846851661, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
-INSERT INTO casty_trio.casty_entity VALUES ('Account', 'waiting', 153823291990341, 10000000001, 3, 0, 1, 6606123421666934817, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
-INSERT INTO casty_trio.casty_entity VALUES ('Account', 'sleeping', 153823291990341, 10000000001, 3, 0, 1, 6606123421666934817, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
-INSERT INTO casty_trio.casty_entity VALUES ('Account', 'ended', 153823291990341, 10000000001, 4, 0, 1, 4849949772454734091, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
-INSERT INTO casty_trio.casty_entity VALUES ('Account', 'paused', 153823291990341, 10000000001, 4, 0, 1, 9133036497068613527, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
-INSERT INTO casty_trio.casty_event VALUES (1590969605510176, 'Account', 'ann', 1, 1590969605.489776, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7464');
-INSERT INTO casty_trio.casty_event VALUES (1590969605518447, 'Account', 'ann', 2, 1590969605.5147867, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7414');
-INSERT INTO casty_trio.casty_event VALUES (1590969605558304, '', 'ledger', 1, 1590969605.5563056, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7432');
-INSERT INTO casty_trio.casty_event VALUES (1590969605826993, 'Account', 'ended', 1, 1590969605.8166938, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
-INSERT INTO casty_trio.casty_event VALUES (1590969605836941, 'Account', 'paused', 1, 1590969605.827447, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
-INSERT INTO casty_trio.casty_event VALUES (1590969605870359, 'Account', 'sleeping', 1, 1590969605.8619368, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
-INSERT INTO casty_trio.casty_event VALUES (1590969605870360, 'Account', 'waiting', 1, 1590969605.8619368, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
-INSERT INTO casty_trio.casty_event VALUES (1590969605905043, 'Account', 'parent', 1, 1590969605.889947, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
-INSERT INTO casty_trio.casty_event VALUES (1590969605944663, 'Account', 'child', 1, 1590969605.943448, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
+INSERT INTO casty_trio.casty_cluster VALUES ('shop', 2, 225005733265759, 'ic1JU57IpHfYxK8eCC9HCyuxNmzgbEIhwrm6fMcThKU', true);
+INSERT INTO casty_trio.casty_entity VALUES ('', 'ledger', 0, 0, 0, 0, 1, 7708679656623281841, NULL, 0, false, 0, NULL, NULL);
+INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '000', 0, 0, 0, 1746030469328417659, 0, 0, NULL, 0, false, 0, 0, NULL);
+INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '001', 0, 0, 0, 1746030469328417659, 0, 0, NULL, 0, false, 0, 0, NULL);
+INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '002', 0, 0, 0, 1746030469328417659, 0, 0, NULL, 0, false, 0, 0, NULL);
+INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '005', 0, 0, 0, 1746030469328417659, 1, 0, '\x93aa536861726564446174610196040005919292cf0000d8aaa68360fd0196a473616c65a0a4666c6167c40000c2c090', 1, false, 0, NULL, '');
+INSERT INTO casty_trio.casty_entity VALUES ('', 'total', 0, 0, 0, 0, 1, 7704725108453464379, '\x93a3696e740128', 1, false, 0, NULL, '');
+INSERT INTO casty_trio.casty_entity VALUES ('Account', 'bob', 225005733265759, 10000000001, 3, 0, 0, 2902848064686721441, NULL, 0, false, 0, 0, NULL);
+INSERT INTO casty_trio.casty_entity VALUES ('Account', 'ann', 225005733265759, 10000000001, 4, 0, 2, 3345072159444369575, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7478a6737461747573a46f70656ea56e6f74657390', 2, false, 0, NULL, 'status:1');
+INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '259', 0, 0, 0, 1746030469328417659, 1, 0, '\x93aa5368617265644461746101960400cd0103919292cf0000d8aaa68360fd0396a56d6f74746fa0a87265676973746572c41293a373747201ab74656120666f7220616c6ccf000001726d2d97efc2c090', 1, false, 0, NULL, '');
+INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '350', 0, 0, 0, 1746030469328417659, 1, 0, '\x93aa5368617265644461746101960400cd015e919292cf0000d8aaa68360fd0596a673636f726573a3616e6ea7636f756e746572c4010400c2c090', 1, false, 0, NULL, '');
+INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '438', 0, 0, 0, 1746030469328417659, 1, 0, '\x93aa5368617265644461746101960400cd01b6919292cf0000d8aaa68360fd0496a662616e6e6564a0a3736574c40a93a373747201a365766500c2c090', 1, false, 0, NULL, '');
+INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '490', 0, 0, 0, 1746030469328417659, 1, 0, '\x93aa5368617265644461746101960400cd01ea919292cf0000d8aaa68360fd0296a6766973697473a0a7636f756e746572c4010300c2c090', 1, false, 0, NULL, '');
+INSERT INTO casty_trio.casty_entity VALUES ('/shared data', '512', 0, 0, 0, 1746030469328417659, 1, 0, '\x93aa5368617265644461746101960400cd02009081cf0000d8aaa68360fd0590', 1, false, 0, NULL, '');
+INSERT INTO casty_trio.casty_entity VALUES ('casty_trio.Schedule', 'yearly', 225005733265759, 10000000001, 109, 0, 1, 2547213243386616511, '\x93b863617374795f7472696f2e5363686564756c6553746174650188aa646566696e6974696f6e85a8776f726b666c6f77a75061636b696e67a47768656e92af63617374795f7472696f2e43726f6e83a474797065a463726f6eaa65787072657373696f6ea930203920312031202aa47a6f6e65ad4575726f70652f4265726c696ea8617267756d656e74c405a467696674a36b6579c0a87072696f7269747900ab69735f6465636c61726564c2a969735f706175736564c2a86e6578745f72756ecb41d7fbb5a0000000a472756e7390a77374617274656400a7736b697070656400ac6465636c61726174696f6e73c0', 1, false, 0, NULL, '');
+INSERT INTO casty_trio.casty_entity VALUES ('Account', 'child', 225005733265759, 10000000001, 4, 0, 1, 1465646225650622673, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
+INSERT INTO casty_trio.casty_entity VALUES ('Account', 'waiting', 225005733265759, 10000000001, 3, 0, 1, 7215451491498957531, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
+INSERT INTO casty_trio.casty_entity VALUES ('Account', 'parent', 225005733265759, 10000000001, 4, 0, 1, 1464894787894245895, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
+INSERT INTO casty_trio.casty_entity VALUES ('Account', 'ended', 225005733265759, 10000000001, 4, 0, 1, 9123764731434881373, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
+INSERT INTO casty_trio.casty_entity VALUES ('Account', 'paused', 225005733265759, 10000000001, 4, 0, 1, 9123764731434881373, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
+INSERT INTO casty_trio.casty_entity VALUES ('Account', 'sleeping', 225005733265759, 10000000001, 3, 0, 1, 9123764731434881373, '\x93d92074657374732e636f6d7061746962696c6974792e73686f703a42616c616e63650183a6616d6f756e7405a6737461747573a46f70656ea56e6f74657390', 1, false, 0, NULL, 'status:1');
+INSERT INTO casty_trio.casty_event VALUES (1590969604053277, 'Account', 'ann', 1, 1590969604.0492487, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7464');
+INSERT INTO casty_trio.casty_event VALUES (1590969604059289, 'Account', 'ann', 2, 1590969604.0570695, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7414');
+INSERT INTO casty_trio.casty_event VALUES (1590969604076949, '', 'ledger', 1, 1590969604.0750718, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7432');
+INSERT INTO casty_trio.casty_event VALUES (1590969604209809, 'Account', 'sleeping', 1, 1590969604.2017632, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
+INSERT INTO casty_trio.casty_event VALUES (1590969604209810, 'Account', 'paused', 1, 1590969604.2017632, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
+INSERT INTO casty_trio.casty_event VALUES (1590969604209811, 'Account', 'ended', 1, 1590969604.2017632, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
+INSERT INTO casty_trio.casty_event VALUES (1590969604246264, 'Account', 'parent', 1, 1590969604.2350206, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
+INSERT INTO casty_trio.casty_event VALUES (1590969604253406, 'Account', 'waiting', 1, 1590969604.247407, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
+INSERT INTO casty_trio.casty_event VALUES (1590969604289983, 'Account', 'child', 1, 1590969604.2891061, '\x93ae73686f702e4465706f73697465640181a6616d6f756e7405');
 INSERT INTO casty_trio.casty_head VALUES (true);
 INSERT INTO casty_trio.casty_index VALUES ('Account', 'ann', 'status:1', '\x0f24c48453be62a750af64375d19d346616e6e');
-INSERT INTO casty_trio.casty_index VALUES ('Account', 'ended', 'status:1', '\x0f24c48453be62a750af64375d19d346656e646564');
-INSERT INTO casty_trio.casty_index VALUES ('Account', 'paused', 'status:1', '\x0f24c48453be62a750af64375d19d346706175736564');
 INSERT INTO casty_trio.casty_index VALUES ('Account', 'sleeping', 'status:1', '\x0f24c48453be62a750af64375d19d346736c656570696e67');
-INSERT INTO casty_trio.casty_index VALUES ('Account', 'waiting', 'status:1', '\x0f24c48453be62a750af64375d19d34677616974696e67');
+INSERT INTO casty_trio.casty_index VALUES ('Account', 'paused', 'status:1', '\x0f24c48453be62a750af64375d19d346706175736564');
+INSERT INTO casty_trio.casty_index VALUES ('Account', 'ended', 'status:1', '\x0f24c48453be62a750af64375d19d346656e646564');
 INSERT INTO casty_trio.casty_index VALUES ('Account', 'parent', 'status:1', '\x0f24c48453be62a750af64375d19d346706172656e74');
+INSERT INTO casty_trio.casty_index VALUES ('Account', 'waiting', 'status:1', '\x0f24c48453be62a750af64375d19d34677616974696e67');
 INSERT INTO casty_trio.casty_index VALUES ('Account', 'child', 'status:1', '\x0f24c48453be62a750af64375d19d3466368696c64');
-INSERT INTO casty_trio.casty_journal VALUES (1, 1, '\x91c468de0004a46b696e64a57374617274a26174cb41d7b511416683a4a576616c7565c406a5656e646564a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
-INSERT INTO casty_trio.casty_journal VALUES (2, 1, '\x91c469de0004a46b696e64a57374617274a26174cb41d7b51141669889a576616c7565c407a6706175736564a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
-INSERT INTO casty_trio.casty_journal VALUES (1, 2, '\x91c49cde0006a46b696e64a26f6ba26174cb41d7b5114168a13aa66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b54163636f756e742f656e6465642e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
-INSERT INTO casty_trio.casty_journal VALUES (2, 2, '\x91c49dde0006a46b696e64a26f6ba26174cb41d7b5114168962ea66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b64163636f756e742f7061757365642e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
-INSERT INTO casty_trio.casty_journal VALUES (3, 1, '\x91c46bde0004a46b696e64a57374617274a26174cb41d7b5114167ee64a576616c7565c409a8736c656570696e67a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
-INSERT INTO casty_trio.casty_journal VALUES (4, 1, '\x91c46ade0004a46b696e64a57374617274a26174cb41d7b5114167f9fda576616c7565c408a777616974696e67a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
-INSERT INTO casty_trio.casty_journal VALUES (3, 2, '\x91c49fde0006a46b696e64a26f6ba26174cb41d7b5114172d906a66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b84163636f756e742f736c656570696e672e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
-INSERT INTO casty_trio.casty_journal VALUES (4, 2, '\x91c49ede0006a46b696e64a26f6ba26174cb41d7b5114172d161a66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b74163636f756e742f77616974696e672e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
-INSERT INTO casty_trio.casty_journal VALUES (5, 1, '\x91c469de0004a46b696e64a57374617274a26174cb41d7b511417285eaa576616c7565c407a6706172656e74a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
-INSERT INTO casty_trio.casty_journal VALUES (6, 1, '\x91c45ede0004a46b696e64a57374617274a26174cb41d7b511417274aaa576616c7565c408a772756e6e696e67a66f70656e65649183a66e756d62657201a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616c');
-INSERT INTO casty_trio.casty_journal VALUES (5, 2, '\x91c49dde0006a46b696e64a26f6ba26174cb41d7b5114175cb0ba66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b64163636f756e742f706172656e742e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
-INSERT INTO casty_trio.casty_journal VALUES (10, 1, '\x91c451de0004a46b696e64a57374617274a26174cb41d7b5114175ad92a576616c7565c40b81a86f726465725f69640da66f70656e65649183a66e756d62657201a46b696e64a473746570a46e616d65a36a6f62');
-INSERT INTO casty_trio.casty_journal VALUES (11, 1, '\x91c451de0004a46b696e64a57374617274a26174cb41d7b5114175a4cfa576616c7565c40b81a86f726465725f696413a66f70656e65649183a66e756d62657201a46b696e64a473746570a46e616d65a36a6f62');
-INSERT INTO casty_trio.casty_journal VALUES (1, 3, '\x91c489de0006a46b696e64a26f6ba26174cb41d7b5114176be3ba66e756d62657202a46e616d65b54163636f756e742f656e6465642e6465706f736974a576616c7565c40105a66f70656e65649185a66e756d62657203a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40e81a47461736ba773686970706564a5616674657202');
-INSERT INTO casty_trio.casty_journal VALUES (2, 3, '\x91c44cde0006a46b696e64a26f6ba26174cb41d7b5114176c6eaa66e756d62657202a46e616d65b64163636f756e742f7061757365642e6465706f736974a576616c7565c40105a674696d657273ff');
-INSERT INTO casty_trio.casty_journal VALUES (1, 4, '\x91c449de0005a46b696e64a26f6ba26174cb41d7b51141780070a66e756d62657203a46e616d65a4776f726ba576616c7565c418b77368697070656420627920746865207265636f72646572');
-INSERT INTO casty_trio.casty_journal VALUES (3, 3, '\x91c469de0007a46b696e64a26f6ba26174cb41d7b51141796c2da66e756d62657202a46e616d65b84163636f756e742f736c656570696e672e6465706f736974a576616c7565c40105a674696d65727301a577616974739193cb41d7b51141796c2dcb41d7b565a1796c2dc2');
-INSERT INTO casty_trio.casty_journal VALUES (4, 3, '\x91c4a3de0008a46b696e64a26f6ba26174cb41d7b511417973aba66e756d62657202a46e616d65b74163636f756e742f77616974696e672e6465706f736974a576616c7565c40105a66f70656e65649184a66e756d62657203a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca5616674657202a674696d65727301a577616974739193cb41d7b511417973abcb42102ab36c17973bc3');
-INSERT INTO casty_trio.casty_journal VALUES (10, 2, '\x91c501a4de0005a46b696e64a56572726f72a26174cb41d7b5114178b298a66e756d62657201a46e616d65a36a6f62a56572726f7284a7636c617373657392d92163617374795f7472696f2e6572726f72733a537465704661696c65644572726f72d92263617374795f7472696f2e6572726f72733a4170706c69636174696f6e4572726f72a474657874d94e617474656d70742031206f662073656e645f696e766f69636520686173206661696c65643a20436f6e6e656374696f6e4572726f723a20746865206d61696c2073657276657220697320646f776ea461726773c44f92a57475706c659392a3737472ac73656e645f696e766f69636592a3696e740192a3737472d928436f6e6e656374696f6e4572726f723a20746865206d61696c2073657276657220697320646f776ea66669656c647384a473746570c40dac73656e645f696e766f696365a8617474656d707473c40101a56361757365c42ad928436f6e6e656374696f6e4572726f723a20746865206d61696c2073657276657220697320646f776eaa63617573655f74797065c410af436f6e6e656374696f6e4572726f72');
-INSERT INTO casty_trio.casty_journal VALUES (11, 2, '\x91c453de0005a46b696e64a26f6ba26174cb41d7b51141798242a66e756d62657201a46e616d65a36a6f62a576616c7565c423d921696e766f69636520313920696e20656e2077697468205b5d20666f722061636d65');
-INSERT INTO casty_trio.casty_journal VALUES (5, 3, '\x91c5012ede0008a46b696e64a26f6ba26174cb41d7b511417a66a5a66e756d62657202a46e616d65b64163636f756e742f706172656e742e6465706f736974a576616c7565c40105a66f70656e65649383a66e756d62657203a46b696e64a57061746368a46e616d65a86368696c6472656e85a66e756d62657204a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40d81a47461736ba67061636b6564a561667465720286a66e756d62657205a46b696e64a56368696c64a46e616d65ae436865636b6f75742f6368696c64a9617267756d656e7473c40e81a46b696e64a777616974696e67a5616674657202a674617267657492a8436865636b6f7574a56368696c64a674696d65727301a577616974739193cb41d7b511417a66a5cb42102ab36c17a66ac3');
-INSERT INTO casty_trio.casty_journal VALUES (12, 1, '\x91c46ade0004a46b696e64a57374617274a26174cb41d7b511417b282ba576616c7565c408a777616974696e67a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
-INSERT INTO casty_trio.casty_journal VALUES (5, 4, '\x91c450de0006a46b696e64a26f6ba26174cb41d7b511417b63d0a66e756d62657204a46e616d65a4776f726ba576616c7565c417b67061636b656420627920746865207265636f72646572a674696d65727301');
-INSERT INTO casty_trio.casty_journal VALUES (12, 2, '\x91c49cde0006a46b696e64a26f6ba26174cb41d7b511417bc43ba66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b54163636f756e742f6368696c642e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
-INSERT INTO casty_trio.casty_journal VALUES (12, 3, '\x91c4a1de0008a46b696e64a26f6ba26174cb41d7b511417cd841a66e756d62657202a46e616d65b54163636f756e742f6368696c642e6465706f736974a576616c7565c40105a66f70656e65649184a66e756d62657203a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca5616674657202a674696d65727301a577616974739193cb41d7b511417cd841cb42102ab36c17cd84c3');
-INSERT INTO casty_trio.casty_message VALUES (1, 'Account', 'bob', '\x93af63617374795f7472696f2e43616c6c0183a66d6574686f64a76465706f736974a9617267756d656e747381a6616d6f756e74c40107a26964d9203231323264353238376264383131646537363431633465643630666331316435', 'soon', '2020-06-02 00:00:05.525359+00', 0, 0, NULL, NULL, '', 0);
-INSERT INTO casty_trio.casty_message VALUES (2, 'Account', 'bob', '\x93af63617374795f7472696f2e43616c6c0183a66d6574686f64a76465706f736974a9617267756d656e747381a6616d6f756e74c403cd03e8a26964d9203863393934333339663833383864623434643836353566633938313365333736', 'far', '2520-02-01 00:00:05.525359+00', 0, 0, NULL, NULL, '', 0);
-INSERT INTO casty_trio.casty_message VALUES (3, 'Bonus', 'cy', '\x93af63617374795f7472696f2e43616c6c0183a66d6574686f64a56772616e74a9617267756d656e747381a6616d6f756e74c40103a26964d9203665376531643630326264666565616434383936623262663432623062623438', '', '2020-06-01 00:00:05.529296+00', 0, 0, NULL, 3613377649526052470, '', 0);
-INSERT INTO casty_trio.casty_message VALUES (4, 'casty_trio.Schedule', 'yearly', '\x93af63617374795f7472696f2e5469636b0186a46e616d65a466697265a47768656e92af63617374795f7472696f2e43726f6e83a474797065a463726f6eaa65787072657373696f6ea930203920312031202aa47a6f6e65ad4575726f70652f4265726c696ea3647565cb41d7fbb5a0000000a463616c6c82a66d6574686f64a466697265a9617267756d656e747380a870726576696f7573cb0000000000000000ab69735f7363686564756c65c3', 'fire (recurring)', '2021-01-01 08:00:00.000002+00', 0, 0, NULL, NULL, '', 0);
-INSERT INTO casty_trio.casty_queue VALUES ('Packing', 1, 1, NULL, NULL, false, false, 1, 1590969605.787378, 1, 0);
+INSERT INTO casty_trio.casty_journal VALUES (1, 1, '\x91c468de0004a46b696e64a57374617274a26174cb41d7b51141061b58a576616c7565c406a5656e646564a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
+INSERT INTO casty_trio.casty_journal VALUES (2, 1, '\x91c469de0004a46b696e64a57374617274a26174cb41d7b5114106adbea576616c7565c407a6706175736564a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
+INSERT INTO casty_trio.casty_journal VALUES (3, 1, '\x91c46bde0004a46b696e64a57374617274a26174cb41d7b5114106b6cca576616c7565c409a8736c656570696e67a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
+INSERT INTO casty_trio.casty_journal VALUES (1, 2, '\x91c49cde0006a46b696e64a26f6ba26174cb41d7b5114107546ea66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b54163636f756e742f656e6465642e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
+INSERT INTO casty_trio.casty_journal VALUES (2, 2, '\x91c49dde0006a46b696e64a26f6ba26174cb41d7b51141074fe4a66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b64163636f756e742f7061757365642e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
+INSERT INTO casty_trio.casty_journal VALUES (3, 2, '\x91c49fde0006a46b696e64a26f6ba26174cb41d7b51141074965a66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b84163636f756e742f736c656570696e672e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
+INSERT INTO casty_trio.casty_journal VALUES (4, 1, '\x91c46ade0004a46b696e64a57374617274a26174cb41d7b51141072113a576616c7565c408a777616974696e67a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
+INSERT INTO casty_trio.casty_journal VALUES (5, 1, '\x91c469de0004a46b696e64a57374617274a26174cb41d7b511410719a0a576616c7565c407a6706172656e74a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
+INSERT INTO casty_trio.casty_journal VALUES (4, 2, '\x91c49ede0006a46b696e64a26f6ba26174cb41d7b5114109054ea66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b74163636f756e742f77616974696e672e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
+INSERT INTO casty_trio.casty_journal VALUES (5, 2, '\x91c49dde0006a46b696e64a26f6ba26174cb41d7b51141090a94a66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b64163636f756e742f706172656e742e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
+INSERT INTO casty_trio.casty_journal VALUES (6, 1, '\x91c45ede0004a46b696e64a57374617274a26174cb41d7b5114108d53ea576616c7565c408a772756e6e696e67a66f70656e65649183a66e756d62657201a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616c');
+INSERT INTO casty_trio.casty_journal VALUES (10, 1, '\x91c451de0004a46b696e64a57374617274a26174cb41d7b511410dba0ea576616c7565c40b81a86f726465725f69640da66f70656e65649183a66e756d62657201a46b696e64a473746570a46e616d65a36a6f62');
+INSERT INTO casty_trio.casty_journal VALUES (11, 1, '\x91c451de0004a46b696e64a57374617274a26174cb41d7b511410db1afa576616c7565c40b81a86f726465725f696413a66f70656e65649183a66e756d62657201a46b696e64a473746570a46e616d65a36a6f62');
+INSERT INTO casty_trio.casty_journal VALUES (1, 3, '\x91c489de0006a46b696e64a26f6ba26174cb41d7b511410f442da66e756d62657202a46e616d65b54163636f756e742f656e6465642e6465706f736974a576616c7565c40105a66f70656e65649185a66e756d62657203a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40e81a47461736ba773686970706564a5616674657202');
+INSERT INTO casty_trio.casty_journal VALUES (2, 3, '\x91c44cde0006a46b696e64a26f6ba26174cb41d7b511410f49e1a66e756d62657202a46e616d65b64163636f756e742f7061757365642e6465706f736974a576616c7565c40105a674696d657273ff');
+INSERT INTO casty_trio.casty_journal VALUES (3, 3, '\x91c469de0007a46b696e64a26f6ba26174cb41d7b511410f528ca66e756d62657202a46e616d65b84163636f756e742f736c656570696e672e6465706f736974a576616c7565c40105a674696d65727301a577616974739193cb41d7b511410f528ccb41d7b565a10f528cc2');
+INSERT INTO casty_trio.casty_journal VALUES (1, 4, '\x91c449de0005a46b696e64a26f6ba26174cb41d7b511410fea01a66e756d62657203a46e616d65a4776f726ba576616c7565c418b77368697070656420627920746865207265636f72646572');
+INSERT INTO casty_trio.casty_journal VALUES (10, 2, '\x91c501a4de0005a46b696e64a56572726f72a26174cb41d7b5114110f019a66e756d62657201a46e616d65a36a6f62a56572726f7284a7636c617373657392d92163617374795f7472696f2e6572726f72733a537465704661696c65644572726f72d92263617374795f7472696f2e6572726f72733a4170706c69636174696f6e4572726f72a474657874d94e617474656d70742031206f662073656e645f696e766f69636520686173206661696c65643a20436f6e6e656374696f6e4572726f723a20746865206d61696c2073657276657220697320646f776ea461726773c44f92a57475706c659392a3737472ac73656e645f696e766f69636592a3696e740192a3737472d928436f6e6e656374696f6e4572726f723a20746865206d61696c2073657276657220697320646f776ea66669656c647384a473746570c40dac73656e645f696e766f696365a8617474656d707473c40101a56361757365c42ad928436f6e6e656374696f6e4572726f723a20746865206d61696c2073657276657220697320646f776eaa63617573655f74797065c410af436f6e6e656374696f6e4572726f72');
+INSERT INTO casty_trio.casty_journal VALUES (11, 2, '\x91c453de0005a46b696e64a26f6ba26174cb41d7b5114110eec1a66e756d62657201a46e616d65a36a6f62a576616c7565c423d921696e766f69636520313920696e20656e2077697468205b5d20666f722061636d65');
+INSERT INTO casty_trio.casty_journal VALUES (5, 3, '\x91c5012ede0008a46b696e64a26f6ba26174cb41d7b51141105ebda66e756d62657202a46e616d65b64163636f756e742f706172656e742e6465706f736974a576616c7565c40105a66f70656e65649383a66e756d62657203a46b696e64a57061746368a46e616d65a86368696c6472656e85a66e756d62657204a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40d81a47461736ba67061636b6564a561667465720286a66e756d62657205a46b696e64a56368696c64a46e616d65ae436865636b6f75742f6368696c64a9617267756d656e7473c40e81a46b696e64a777616974696e67a5616674657202a674617267657492a8436865636b6f7574a56368696c64a674696d65727301a577616974739193cb41d7b51141105ebdcb42102ab36c1105ecc3');
+INSERT INTO casty_trio.casty_journal VALUES (4, 3, '\x91c4a3de0008a46b696e64a26f6ba26174cb41d7b51141114c82a66e756d62657202a46e616d65b74163636f756e742f77616974696e672e6465706f736974a576616c7565c40105a66f70656e65649184a66e756d62657203a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca5616674657202a674696d65727301a577616974739193cb41d7b51141114c82cb42102ab36c1114c8c3');
+INSERT INTO casty_trio.casty_journal VALUES (12, 1, '\x91c46ade0004a46b696e64a57374617274a26174cb41d7b51141119801a576616c7565c408a777616974696e67a66f70656e65649184a66e756d62657201a46b696e64a473746570a46e616d65a4776f726ba9617267756d656e7473c40f81a47461736ba87265736572766564');
+INSERT INTO casty_trio.casty_journal VALUES (5, 4, '\x91c450de0006a46b696e64a26f6ba26174cb41d7b5114111a2c0a66e756d62657204a46e616d65a4776f726ba576616c7565c417b67061636b656420627920746865207265636f72646572a674696d65727301');
+INSERT INTO casty_trio.casty_journal VALUES (12, 2, '\x91c49cde0006a46b696e64a26f6ba26174cb41d7b51141121b8ca66e756d62657201a46e616d65a4776f726ba576616c7565c419b8726573657276656420627920746865207265636f72646572a66f70656e65649185a66e756d62657202a46b696e64a463616c6ca46e616d65b54163636f756e742f6368696c642e6465706f736974a9617267756d656e7473c40981a6616d6f756e7405a5616674657201');
+INSERT INTO casty_trio.casty_journal VALUES (12, 3, '\x91c4a1de0008a46b696e64a26f6ba26174cb41d7b5114112dc55a66e756d62657202a46e616d65b54163636f756e742f6368696c642e6465706f736974a576616c7565c40105a66f70656e65649184a66e756d62657203a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca5616674657202a674696d65727301a577616974739193cb41d7b5114112dc55cb42102ab36c112dc5c3');
+INSERT INTO casty_trio.casty_message VALUES (1, 'Account', 'bob', '\x93af63617374795f7472696f2e43616c6c0183a66d6574686f64a76465706f736974a9617267756d656e747381a6616d6f756e74c40107a26964d9206538653265336335313463366437363835353032643163656336666236616433', 'soon', '2020-06-02 00:00:04.062716+00', 0, 0, NULL, NULL, '', 0);
+INSERT INTO casty_trio.casty_message VALUES (2, 'Account', 'bob', '\x93af63617374795f7472696f2e43616c6c0183a66d6574686f64a76465706f736974a9617267756d656e747381a6616d6f756e74c403cd03e8a26964d9203664666535336462646165366535366665363066383265326231336666373262', 'far', '2520-02-01 00:00:04.062716+00', 0, 0, NULL, NULL, '', 0);
+INSERT INTO casty_trio.casty_message VALUES (3, 'Bonus', 'cy', '\x93af63617374795f7472696f2e43616c6c0183a66d6574686f64a56772616e74a9617267756d656e747381a6616d6f756e74c40103a26964d9203363333266626236653935366264613437353361663666313937656130653263', '', '2020-06-01 00:00:04.065434+00', 0, 0, NULL, 3613377649526052470, '', 0);
+INSERT INTO casty_trio.casty_message VALUES (7, 'casty_trio.Schedule', 'yearly', '\x93af63617374795f7472696f2e5469636b0186a46e616d65a466697265a47768656e92af63617374795f7472696f2e43726f6e83a474797065a463726f6eaa65787072657373696f6ea930203920312031202aa47a6f6e65ad4575726f70652f4265726c696ea3647565cb41d7fbb5a0000000a463616c6c82a66d6574686f64a466697265a9617267756d656e747380a870726576696f7573cb0000000000000000ab69735f7363686564756c65c3', 'fire (recurring)', '2021-01-01 08:00:00.000002+00', 0, 0, NULL, NULL, '', 0);
+INSERT INTO casty_trio.casty_queue VALUES ('Packing', 1, 1, NULL, NULL, false, false, 1, 1590969604.137119, 1, 0);
 INSERT INTO casty_trio.casty_reply VALUES ('b8ea486c51942843.27fc56557a593653.28780b10666eb074', '\x93c41031d82f2bf85bb42cb0e2ccff008dc43bc42c93b363617374795f7472696f2e52657475726e65640182a576616c7565c40178aa6861735f656666656374c3c0', 86400, 0);
-INSERT INTO casty_trio.casty_run VALUES (7, 0, 0, 0, 0, 7, 1590969605.665242, 1590969605.665242, 1590969605.665242, 15768000000, 0, 0, 0, 0, 0, 0, 0, 0, false, false, 'behind', 'Packing', 'queued', '06d4792c6439e66729b92589f89aae3e', 'queued', 'Packing', 'ann', '', NULL, NULL, NULL, NULL, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c407a6717565756564', NULL, NULL);
-INSERT INTO casty_trio.casty_run VALUES (1, 0, 2347021516180755059, 0, 0, 1590969605.582695, 1590969605.582695, 1590969605.582695, 1590969605.897062, 15768000000, 4, 1, 1, 0, 0, 0, 0, 0, false, false, 'ended', 'Checkout', 'ended', '47bf8d90b75b3f7e204023ab71a4238d', 'completed', '', '', '', NULL, NULL, 17358969605.89706, NULL, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c406a5656e646564', '\xde0004a57068617365a5656e646564a76368616e676564cb41d7b51141780070a8617474656d70747302a46e6f6465a36f6e65', '\x81a6726573756c7481a576616c7565c447d945726573657276656420627920746865207265636f726465722c2062616c616e636520352c20696e20323032302c207368697070656420627920746865207265636f72646572');
-INSERT INTO casty_trio.casty_run VALUES (3, 0, 3365139037937580709, 0, 0, 1591056005.8972275, 1591056005.8972275, 1590969605.608634, 1590969605.911176, 15768000000, 3, 1, 1, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Checkout', 'sleeping', 'd323cb74032e7db05431d8a2f0417035', 'running', '', '', '', 1, 1591056005.8972275, NULL, NULL, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c409a8736c656570696e67', '\xde0005a57068617365a777616974696e67a76368616e676564cb41d7b51141796c2da574696d6572cb41d7b565a1796c2da8617474656d70747301a46e6f6465a36f6e65', NULL);
-INSERT INTO casty_trio.casty_run VALUES (6, 0, 4250636456631906615, 0, 0, 1590969610.80141, 1590969610.80141, 1590969605.65474, 1590969610.80141, 15768000000, 1, 0, 0, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Packing', 'running', 'dfaba066a9375ab1afd0d20118e91881', 'running', 'Packing', 'ann', '', 1, NULL, NULL, NULL, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c408a772756e6e696e67', '\xde0006a57068617365a777616974696e67a76368616e676564cb41d7b511417274aaa46f70656e9184a66e756d62657201a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca773746172746564cb41d7b511417274aaaa6f70656e5f636f756e7401a574696d6572cb0000000000000000a46e6f6465a36f6e65', NULL);
-INSERT INTO casty_trio.casty_run VALUES (2, 0, 2948810055773856471, 0, 0, 1590969605.872626, 1590969605.872626, 1590969605.59268, 1590969605.872626, 15768000000, 3, 1, 1, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Checkout', 'paused', 'b044243100e69c0bf83cb41f7e5c3f17', 'paused', '', '', '', 1, NULL, NULL, NULL, NULL, NULL, NULL, ' 13727682131145 ', 'run has raised RuntimeError: a bug', '\x81a8617267756d656e74c407a6706175736564', '\xde0008a57068617365a6706175736564a57061757365d92272756e20686173207261697365642052756e74696d654572726f723a206120627567a76368616e676564cb41d7b5114176c6eaa574696d6572cb0000000000000000a874726965645f627991cf00000c7c399df4c9a8617474656d70747301a46e6f6465a36f6e65a974726163656261636bd99d54726163656261636b20286d6f737420726563656e742063616c6c206c617374293a0a202046696c6520222e2e2e2e2e2e2e2e2e2e2e2e2e2e2e2f74657374732f636f6d7061746962696c6974792f73686f702e7079222c206c696e65203131392c20696e2072756e0a2020202072616973652052756e74696d654572726f722822612062756722290a52756e74696d654572726f723a206120627567', NULL);
-INSERT INTO casty_trio.casty_run VALUES (4, 0, 7981507220612073527, 0, 0, 17358969605.897686, 17358969605.897686, 1590969605.620636, 1590969610.908661, 15768000000, 3, 1, 1, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Checkout', 'waiting', '6ac3c2bd5229d099ccf4befe6879dc6b', 'running', '', '', '', 1, 17358969605.897686, NULL, NULL, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c408a777616974696e67', '\xde0007a57068617365a777616974696e67a76368616e676564cb41d7b511417973aba46f70656e9184a66e756d62657203a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca773746172746564cb41d7b511417973abaa6f70656e5f636f756e7401a574696d6572cb42102ab36c17973ba8617474656d70747301a46e6f6465a36f6e65', NULL);
-INSERT INTO casty_trio.casty_run VALUES (5, 0, 9038394528296339375, 0, 0, 17358969605.912514, 17358969605.912514, 1590969605.636629, 1590969610.930284, 15768000000, 4, 1, 1, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Checkout', 'parent', '868dcec6e27c97798af4363d2905037d', 'running', '', '', '', 1, 17358969605.912514, NULL, NULL, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c407a6706172656e74', '\xde0007a57068617365a777616974696e67a76368616e676564cb41d7b511417b63d0a46f70656e9184a66e756d62657205a46b696e64a56368696c64a46e616d65ae436865636b6f75742f6368696c64a773746172746564cb41d7b511417a66a5aa6f70656e5f636f756e7401a574696d6572cb42102ab36c17a66aa8617474656d70747302a46e6f6465a36f6e65', NULL);
-INSERT INTO casty_trio.casty_run VALUES (8, 0, 0, 0, 0, 1590969605.799983, 1591056005.799983, 1590969605.799983, 1590969605.799983, 15768000000, 0, 0, 0, 0, 0, 0, 0, 0, false, false, 'delayed', 'send_invoice', 'delayed', '85d50cdf0f76a00074ecb8599d8cb911', 'queued', '', '', '', NULL, 1591056005.799983, NULL, NULL, NULL, NULL, NULL, '', '', '\x82a8617267756d656e74c42583a86f726465725f696411a56e6f74657391a67468616e6b73a86c616e6775616765a26465a76361727269656481a674656e616e74a461636d65', NULL, NULL);
-INSERT INTO casty_trio.casty_run VALUES (9, 0, 0, 0, 0, 1590969605.804636, 17358969605.804634, 1590969605.804636, 1590969605.804636, 15768000000, 0, 0, 0, 0, 0, 0, 0, 0, false, false, 'delayed', 'send_invoice', 'unique', 'ca9f70765fd509f395eb116899a8a155', 'queued', '', '', '', NULL, 17358969605.804634, NULL, NULL, NULL, 'ann', NULL, '', '', '\x82a8617267756d656e74c40b81a86f726465725f696412a76361727269656481a674656e616e74a461636d65', NULL, NULL);
-INSERT INTO casty_trio.casty_run VALUES (12, 0, 6345035601777736257, 0, 0, 17358969605.9507, 17358969605.9507, 1590969605.924077, 1590969610.955533, 15768000000, 3, 1, 1, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Checkout', 'child', '4cb019424b4337360a5bc293588e2a20', 'running', '', '', '', 1, 17358969605.9507, NULL, NULL, NULL, NULL, 5, '', '', '\x82a8617267756d656e74c408a777616974696e67a6706172656e7482a9747970655f6e616d65a8436865636b6f7574ab776f726b666c6f775f6964a6706172656e74', '\xde0007a57068617365a777616974696e67a76368616e676564cb41d7b511417cd841a46f70656e9184a66e756d62657203a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca773746172746564cb41d7b511417cd841aa6f70656e5f636f756e7401a574696d6572cb42102ab36c17cd84a8617474656d70747301a46e6f6465a36f6e65', NULL);
-INSERT INTO casty_trio.casty_run VALUES (10, 0, 8480563846000125547, 0, 0, 1590969605.814387, 1590969605.814387, 1590969605.814387, 1590969605.911176, 15768000000, 2, 0, 0, 0, 0, 0, 0, 0, false, false, 'ended', 'send_invoice', 'failed', '8f6a6356484f5fc237c8925c8e91e6d3', 'failed', '', '', '', NULL, NULL, 17358969605.911175, NULL, NULL, NULL, NULL, '', 'casty_trio.errors.StepFailedError: attempt 1 of send_invoice has failed: ConnectionError: the mail server is down', '\x82a8617267756d656e74c40b81a86f726465725f69640da76361727269656481a674656e616e74a461636d65', '\xde0005a57068617365a5656e646564a76368616e676564cb41d7b5114178b298a8617474656d70747301a46e6f6465a36f6e65a974726163656261636bd9d054726163656261636b20286d6f737420726563656e742063616c6c206c617374293a0a202046696c6520222e2e2e2e2e2e2e2e2e2e2e2e2e2e2e2f74657374732f636f6d7061746962696c6974792f73686f702e7079222c206c696e65203134332c20696e2073656e645f696e766f6963650a20202020726169736520436f6e6e656374696f6e4572726f722822746865206d61696c2073657276657220697320646f776e22290a436f6e6e656374696f6e4572726f723a20746865206d61696c2073657276657220697320646f776e', '\x81a56572726f7284a7636c617373657392d92163617374795f7472696f2e6572726f72733a537465704661696c65644572726f72d92263617374795f7472696f2e6572726f72733a4170706c69636174696f6e4572726f72a474657874d94e617474656d70742031206f662073656e645f696e766f69636520686173206661696c65643a20436f6e6e656374696f6e4572726f723a20746865206d61696c2073657276657220697320646f776ea461726773c44f92a57475706c659392a3737472ac73656e645f696e766f69636592a3696e740192a3737472d928436f6e6e656374696f6e4572726f723a20746865206d61696c2073657276657220697320646f776ea66669656c647384a473746570c40dac73656e645f696e766f696365a8617474656d707473c40101a56361757365c42ad928436f6e6e656374696f6e4572726f723a20746865206d61696c2073657276657220697320646f776eaa63617573655f74797065c410af436f6e6e656374696f6e4572726f72');
-INSERT INTO casty_trio.casty_run VALUES (11, 0, 1861045766627568587, 0, 0, 1590969605.816256, 1590969605.816256, 1590969605.816256, 1590969605.911176, 15768000000, 2, 0, 0, 0, 0, 0, 0, 0, false, false, 'ended', 'send_invoice', 'ended', '8715dcb338cc342194cb55a630ccce55', 'completed', '', '', '', NULL, NULL, 17358969605.911175, NULL, NULL, NULL, NULL, '', '', '\x82a8617267756d656e74c40b81a86f726465725f696413a76361727269656481a674656e616e74a461636d65', '\xde0004a57068617365a5656e646564a76368616e676564cb41d7b51141798242a8617474656d70747301a46e6f6465a36f6e65', '\x81a6726573756c7481a576616c7565c423d921696e766f69636520313920696e20656e2077697468205b5d20666f722061636d65');
-INSERT INTO casty_trio.casty_store VALUES (true, 'c69c2e7f5419937c8867ee8973a4ff29', 1);
-INSERT INTO casty_trio.casty_waiter VALUES (12, 5, '4cb019424b4337360a5bc293588e2a20');
-INSERT INTO casty_trio.casty_worker VALUES (13727682131145, '["Checkout","Packing","send_invoice"]', true);
+INSERT INTO casty_trio.casty_run VALUES (7, 0, 0, 0, 0, 7, 1590969604.128543, 1590969604.128543, 1590969604.128543, 15768000000, 0, 0, 0, 0, 0, 0, 0, 0, false, false, 'behind', 'Packing', 'queued', 'a43ed1bdfeb2c2298f96ce8047aafb37', 'queued', 'Packing', 'ann', '', NULL, NULL, NULL, NULL, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c407a6717565756564', NULL, NULL);
+INSERT INTO casty_trio.casty_run VALUES (2, 0, 1995402487055541477, 0, 0, 1590969604.24753, 1590969604.24753, 1590969604.099611, 1590969604.24753, 15768000000, 3, 1, 1, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Checkout', 'paused', '8c484cb496fbb9d6f63a48a334df01e4', 'paused', '', '', '', 1, NULL, NULL, NULL, NULL, NULL, NULL, ' 238227449667837 ', 'run has raised RuntimeError: a bug', '\x81a8617267756d656e74c407a6706175736564', '\xde0008a57068617365a6706175736564a57061757365d92272756e20686173207261697365642052756e74696d654572726f723a206120627567a76368616e676564cb41d7b511410f49e1a574696d6572cb0000000000000000a874726965645f627991cf0000d8aaa68360fda8617474656d70747301a46e6f6465a36f6e65a974726163656261636bd99b54726163656261636b20286d6f737420726563656e742063616c6c206c617374293a0a202046696c6520222e2e2e2e2e2e2e2e2e2e2e2e2e2f74657374732f636f6d7061746962696c6974792f73686f702e7079222c206c696e65203131392c20696e2072756e0a2020202072616973652052756e74696d654572726f722822612062756722290a52756e74696d654572726f723a206120627567', NULL);
+INSERT INTO casty_trio.casty_run VALUES (3, 0, 894091790403775915, 0, 0, 1591056004.2394133, 1591056004.2394133, 1590969604.102817, 1590969604.24753, 15768000000, 3, 1, 1, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Checkout', 'sleeping', '9fa0648a4363628b70ecce41febdd1f2', 'running', '', '', '', 1, 1591056004.2394133, NULL, NULL, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c409a8736c656570696e67', '\xde0005a57068617365a777616974696e67a76368616e676564cb41d7b511410f528ca574696d6572cb41d7b565a10f528ca8617474656d70747301a46e6f6465a36f6e65', NULL);
+INSERT INTO casty_trio.casty_run VALUES (10, 0, 1069420941386473075, 0, 0, 1590969604.203016, 1590969604.203016, 1590969604.203016, 1590969604.269633, 15768000000, 2, 0, 0, 0, 0, 0, 0, 0, false, false, 'ended', 'send_invoice', 'failed', 'd766f0598cbae656709614fe5237d93c', 'failed', '', '', '', NULL, NULL, 17358969604.269634, NULL, NULL, NULL, NULL, '', 'casty_trio.errors.StepFailedError: attempt 1 of send_invoice has failed: ConnectionError: the mail server is down', '\x82a8617267756d656e74c40b81a86f726465725f69640da76361727269656481a674656e616e74a461636d65', '\xde0005a57068617365a5656e646564a76368616e676564cb41d7b5114110f019a8617474656d70747301a46e6f6465a36f6e65a974726163656261636bd9ce54726163656261636b20286d6f737420726563656e742063616c6c206c617374293a0a202046696c6520222e2e2e2e2e2e2e2e2e2e2e2e2e2f74657374732f636f6d7061746962696c6974792f73686f702e7079222c206c696e65203134332c20696e2073656e645f696e766f6963650a20202020726169736520436f6e6e656374696f6e4572726f722822746865206d61696c2073657276657220697320646f776e22290a436f6e6e656374696f6e4572726f723a20746865206d61696c2073657276657220697320646f776e', '\x81a56572726f7284a7636c617373657392d92163617374795f7472696f2e6572726f72733a537465704661696c65644572726f72d92263617374795f7472696f2e6572726f72733a4170706c69636174696f6e4572726f72a474657874d94e617474656d70742031206f662073656e645f696e766f69636520686173206661696c65643a20436f6e6e656374696f6e4572726f723a20746865206d61696c2073657276657220697320646f776ea461726773c44f92a57475706c659392a3737472ac73656e645f696e766f69636592a3696e740192a3737472d928436f6e6e656374696f6e4572726f723a20746865206d61696c2073657276657220697320646f776ea66669656c647384a473746570c40dac73656e645f696e766f696365a8617474656d707473c40101a56361757365c42ad928436f6e6e656374696f6e4572726f723a20746865206d61696c2073657276657220697320646f776eaa63617573655f74797065c410af436f6e6e656374696f6e4572726f72');
+INSERT INTO casty_trio.casty_run VALUES (8, 0, 0, 0, 0, 1590969604.186109, 1591056004.186109, 1590969604.186109, 1590969604.186109, 15768000000, 0, 0, 0, 0, 0, 0, 0, 0, false, false, 'delayed', 'send_invoice', 'delayed', '6c4f2dcf93e79f5daf265f77a122dc70', 'queued', '', '', '', NULL, 1591056004.186109, NULL, NULL, NULL, NULL, NULL, '', '', '\x82a8617267756d656e74c42583a86f726465725f696411a56e6f74657391a67468616e6b73a86c616e6775616765a26465a76361727269656481a674656e616e74a461636d65', NULL, NULL);
+INSERT INTO casty_trio.casty_run VALUES (9, 0, 0, 0, 0, 1590969604.194295, 17358969604.194294, 1590969604.194295, 1590969604.194295, 15768000000, 0, 0, 0, 0, 0, 0, 0, 0, false, false, 'delayed', 'send_invoice', 'unique', '5014d8964a83c61b0d5509439dfdb8e3', 'queued', '', '', '', NULL, 17358969604.194294, NULL, NULL, NULL, 'ann', NULL, '', '', '\x82a8617267756d656e74c40b81a86f726465725f696412a76361727269656481a674656e616e74a461636d65', NULL, NULL);
+INSERT INTO casty_trio.casty_run VALUES (11, 0, 1479168430934740055, 0, 0, 1590969604.213109, 1590969604.213109, 1590969604.213109, 1590969604.269633, 15768000000, 2, 0, 0, 0, 0, 0, 0, 0, false, false, 'ended', 'send_invoice', 'ended', '1ec3d193eeb59c69ac1bd38f22978a04', 'completed', '', '', '', NULL, NULL, 17358969604.269634, NULL, NULL, NULL, NULL, '', '', '\x82a8617267756d656e74c40b81a86f726465725f696413a76361727269656481a674656e616e74a461636d65', '\xde0004a57068617365a5656e646564a76368616e676564cb41d7b5114110eec1a8617474656d70747301a46e6f6465a36f6e65', '\x81a6726573756c7481a576616c7565c423d921696e766f69636520313920696e20656e2077697468205b5d20666f722061636d65');
+INSERT INTO casty_trio.casty_run VALUES (4, 0, 448949454075128461, 0, 0, 17358969604.270294, 17358969604.270294, 1590969604.104622, 1590969609.27224, 15768000000, 3, 1, 1, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Checkout', 'waiting', '5936840e376f119c2e3224196f3e3f98', 'running', '', '', '', 1, 17358969604.270294, NULL, NULL, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c408a777616974696e67', '\xde0007a57068617365a777616974696e67a76368616e676564cb41d7b51141114c82a46f70656e9184a66e756d62657203a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca773746172746564cb41d7b51141114c82aa6f70656e5f636f756e7401a574696d6572cb42102ab36c1114c8a8617474656d70747301a46e6f6465a36f6e65', NULL);
+INSERT INTO casty_trio.casty_run VALUES (1, 0, 710286604514039371, 0, 0, 1590969604.093747, 1590969604.093747, 1590969604.093747, 1590969604.255504, 15768000000, 4, 1, 1, 0, 0, 0, 0, 0, false, false, 'ended', 'Checkout', 'ended', '022f80d0719919eb1ff0c288daad7a03', 'completed', '', '', '', NULL, NULL, 17358969604.255505, NULL, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c406a5656e646564', '\xde0004a57068617365a5656e646564a76368616e676564cb41d7b511410fea01a8617474656d70747302a46e6f6465a36f6e65', '\x81a6726573756c7481a576616c7565c447d945726573657276656420627920746865207265636f726465722c2062616c616e636520352c20696e20323032302c207368697070656420627920746865207265636f72646572');
+INSERT INTO casty_trio.casty_run VALUES (12, 0, 3503000083605060243, 0, 0, 17358969604.294697, 17358969604.294697, 1590969604.274724, 1590969609.308942, 15768000000, 3, 1, 1, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Checkout', 'child', 'd059ecddc4511b1d07ddd9fda103c567', 'running', '', '', '', 1, 17358969604.294697, NULL, NULL, NULL, NULL, 5, '', '', '\x82a8617267756d656e74c408a777616974696e67a6706172656e7482a9747970655f6e616d65a8436865636b6f7574ab776f726b666c6f775f6964a6706172656e74', '\xde0007a57068617365a777616974696e67a76368616e676564cb41d7b5114112dc55a46f70656e9184a66e756d62657203a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca773746172746564cb41d7b5114112dc55aa6f70656e5f636f756e7401a574696d6572cb42102ab36c112dc5a8617474656d70747301a46e6f6465a36f6e65', NULL);
+INSERT INTO casty_trio.casty_run VALUES (6, 0, 6523365363157228721, 0, 0, 1590969609.148662, 1590969609.148662, 1590969604.118547, 1590969609.148662, 15768000000, 1, 0, 0, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Packing', 'running', 'ca390c3a60301b5c1eddd1de46826e21', 'running', 'Packing', 'ann', '', 1, NULL, NULL, NULL, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c408a772756e6e696e67', '\xde0006a57068617365a777616974696e67a76368616e676564cb41d7b5114108d53ea46f70656e9184a66e756d62657201a46b696e64a772656365697665a46e616d65b07265636569766520417070726f76616ca773746172746564cb41d7b5114108d53eaa6f70656e5f636f756e7401a574696d6572cb0000000000000000a46e6f6465a36f6e65', NULL);
+INSERT INTO casty_trio.casty_run VALUES (5, 0, 1695555491245123401, 0, 0, 17358969604.255783, 17358969604.255783, 1590969604.107369, 1590969609.279021, 15768000000, 4, 1, 1, 0, 0, 0, 0, 0, false, false, 'sleeping', 'Checkout', 'parent', '3c5705dd7d7e5cc9ecd18896d9c498e8', 'running', '', '', '', 1, 17358969604.255783, NULL, NULL, NULL, NULL, NULL, '', '', '\x81a8617267756d656e74c407a6706172656e74', '\xde0007a57068617365a777616974696e67a76368616e676564cb41d7b5114111a2c0a46f70656e9184a66e756d62657205a46b696e64a56368696c64a46e616d65ae436865636b6f75742f6368696c64a773746172746564cb41d7b51141105ebdaa6f70656e5f636f756e7401a574696d6572cb42102ab36c1105eca8617474656d70747302a46e6f6465a36f6e65', NULL);
+INSERT INTO casty_trio.casty_store VALUES (true, '49177204ac92946771619b4543001e47', 1);
+INSERT INTO casty_trio.casty_waiter VALUES (12, 5, 'd059ecddc4511b1d07ddd9fda103c567');
+INSERT INTO casty_trio.casty_worker VALUES (238227449667837, '["Checkout","Packing","send_invoice"]', true, '{"send_invoice":["a thread"]}');
 SELECT pg_catalog.setval('casty_trio.casty_deletion_position_seq', 1, false);
-SELECT pg_catalog.setval('casty_trio.casty_event_position', 1590969605944663, true);
+SELECT pg_catalog.setval('casty_trio.casty_event_position', 1590969604289983, true);
 SELECT pg_catalog.setval('casty_trio.casty_message_position_seq', 10, true);
 SELECT pg_catalog.setval('casty_trio.casty_outbox_position_seq', 6, true);
 SELECT pg_catalog.setval('casty_trio.casty_run_number_seq', 12, true);
@@ -1365,6 +1453,7 @@ CREATE INDEX casty_outbox_calls ON casty_trio.casty_outbox USING btree ("positio
 CREATE INDEX casty_outbox_commands ON casty_trio.casty_outbox USING btree ("position") WHERE (channel = 0);
 CREATE INDEX casty_outbox_recipient ON casty_trio.casty_outbox USING btree (kind, id);
 CREATE INDEX casty_reply_at ON casty_trio.casty_reply USING btree (at);
+CREATE INDEX casty_run_delayed ON casty_trio.casty_run USING btree (queue, arrival) WHERE ((queue <> ''::text) AND (stage = 'delayed'::text));
 CREATE INDEX casty_run_expires ON casty_trio.casty_run USING btree (expires) WHERE (expires IS NOT NULL);
 CREATE INDEX casty_run_fifo ON casty_trio.casty_run USING btree (queue, key, ((
 CASE stage
@@ -1373,7 +1462,7 @@ CASE stage
     ELSE 'n'::text
 END || kind)), arrival, number) WHERE ((key <> ''::text) AND (stage = ANY (ARRAY['delayed'::text, 'first'::text, 'behind'::text, 'blocked'::text])));
 CREATE INDEX casty_run_key ON casty_trio.casty_run USING btree (queue, key, place) WHERE ((key <> ''::text) AND (place IS NOT NULL));
-CREATE INDEX casty_run_line ON casty_trio.casty_run USING btree (stage, queue, kind, needs, rank, turn, number) WHERE (stage = ANY (ARRAY['woken'::text, 'ready'::text, 'returning'::text, 'new'::text, 'first'::text]));
+CREATE INDEX casty_run_line ON casty_trio.casty_run USING btree (stage, queue, kind, needs, rank, turn, number) WHERE ((stage || ''::text) = ANY (ARRAY['woken'::text, 'ready'::text, 'returning'::text, 'new'::text, 'first'::text]));
 CREATE INDEX casty_run_needs ON casty_trio.casty_run USING btree (needs_until) WHERE (needs_until IS NOT NULL);
 CREATE INDEX casty_run_owner ON casty_trio.casty_run USING btree (owner) WHERE (stage = 'held'::text);
 CREATE INDEX casty_run_parent ON casty_trio.casty_run USING btree (parent) WHERE (parent IS NOT NULL);
