@@ -1561,12 +1561,6 @@ MUTANTS += [
 
 QUEUE_MUTANTS = [
     _mutant(
-        "J17",
-        "a node takes jobs for which it has no slot",
-        "workflows/functions/test_waiting_jobs.py::test_control_reaches_the_waiting_jobs",
-        ("JobSlots.add", "(*slots, STEP)", "(STEP,)"),
-    ),
-    _mutant(
         "J1",
         "a queue admits one workflow too many",
         "workflows/queues/test_limits.py::test_workflows_over_the_limit_are_queued",
@@ -1677,8 +1671,8 @@ MUTANTS += [
         "workflows/worker/test_stopping.py::test_stops_count_neither_as_crashes_nor_as_attempts",
         (
             "Worker._register",
-            "expects_removal, self.takes.job_limits",
-            "False, self.takes.job_limits",
+            "WorkerRow(self._cluster.runtime.uid, tuple(self.takes.types), expects_removal, self.takes.job_limits)",
+            "WorkerRow(self._cluster.runtime.uid, tuple(self.takes.types), False, self.takes.job_limits)",
         ),
     ),
     _mutant(
@@ -1709,6 +1703,12 @@ MUTANTS += [
 MUTANTS += QUEUE_MUTANTS
 MUTANTS += [mutant._replace(name=f"{mutant.name}-simulated", test=f"tests/{SIMULATED_JOBS}") for mutant in QUEUE_MUTANTS]
 MUTANTS += [
+    _mutant(
+        "J17",
+        "a node takes jobs for which it has no slot",
+        "workflows/functions/test_waiting_jobs.py::test_control_reaches_the_waiting_jobs",
+        ("JobSlots.add", "(*slots, STEP)", "(STEP,)"),
+    ),
     _mutant(
         "J1-lock",
         "a take does not lock its queue",

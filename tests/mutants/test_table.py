@@ -21,7 +21,7 @@ def test_every_guarantee_has_a_mutant() -> None:
     distributed |= {"W11", "W12", "D1", "D14", "D15", "D16"}
     distributed |= {"E1", "E2", "E3", "E4", "E5", "E6", "E7", "E8", "E9"}
     distributed |= {f"F{number}" for number in range(1, 18)}
-    distributed |= {f"J{number}" for number in range(1, 17)}
+    distributed |= {f"J{number}" for number in range(1, 18)}
     distributed |= {"M1", "M2", "M3", "M4", "M5"}
     distributed |= {"K8"}
     local |= {"L21"}
