@@ -2,7 +2,7 @@
 
 | The node reaches | Danger | Reaction |
 | --- | --- | --- |
-| members, but not the store that they reach | its runs keep their places for ever | it downs itself after `STORE_PATIENCE` |
+| workers, but not the store that they reach | its runs keep their places for ever | it downs itself after `STORE_PATIENCE` |
 | neither the store nor a majority | its steps run beside those of the next owner | it interrupts them |
 | the store, but no majority | its runs are blamed for a crash | `Worker` records that its loss is no crash |
 
@@ -36,7 +36,7 @@ class LostContactGuard:
         cluster.on_isolated.append(self._interrupt_steps)
 
     async def notify_owners(self) -> None:
-        """Notify the members that own runs, and have lost the store. The reply to their last take may be lost, too.
+        """Notify the members that own runs, and have lost the store. Only this report lets them down themselves.
 
         Raises:
             StoreUnavailableError: this node does not reach the store either.
@@ -47,8 +47,9 @@ class LostContactGuard:
 
     def _down_if_overdue(self) -> None:
         # Only the removal of a member frees its runs. A node without runs stays, because it still forwards messages.
+        # So does the only worker, whose runs nobody reports: it would lose its results, and no node would take over.
         store = self._cluster.store
-        if store.loss.seconds >= STORE_PATIENCE and (self._runs or store.loss.owns_runs) and store.has_lost_store(""):
+        if store.loss.seconds >= STORE_PATIENCE and store.loss.owns_runs and store.has_lost_store(""):
             self._cluster.down([self._cluster.runtime.uid], "it has workflows, and only other members reach the store")
 
     def _interrupt_steps(self) -> None:

@@ -76,6 +76,29 @@ def test_node_gives_up_a_run_whose_take_has_had_no_reply(monkeypatch: pytest.Mon
     run(scenario)
 
 
+@pytest.mark.parametrize("has_successor", [False, True])
+def test_only_worker_keeps_its_runs_until_there_is_another_one(has_successor: bool) -> None:
+    """D5. The other member serves nothing at first, like a web server."""
+
+    async def scenario(sim: Simulation) -> None:
+        chores = Chores()
+        async with workers(sim, lambda _: None, "web") as (nodes, client):
+            await add_node(nodes, "a", on_start=chores.serve_on)
+            handle = await chores.start(client, "first", 2)
+            await chores.wait_started(1)
+            reconnect = sim.host("a").lose_store()
+            await anyio.sleep(35)
+            if has_successor:
+                chores.serve_on(nodes.systems["web"])
+            else:
+                reconnect()
+            with anyio.fail_after(20):
+                await handle.result()
+        assert chores.nodes == (["a", "web"] if has_successor else ["a"])
+
+    run(scenario)
+
+
 @pytest.mark.parametrize(("others", "early", "outage", "late"), [("bc", 0, 3, 10), ("b", 0, 30, 10), ("b", 10, 30, 10)])
 def test_restart_of_the_database_interrupts_no_job(others: str, early: float, outage: float, late: float) -> None:
     """D5, F14. The node of the jobs loses the database ``early`` seconds before the others, and finds it ``late``."""
