@@ -49,7 +49,7 @@ MAX_SENT_ENTRIES: Final = 100
 MAX_EXPIRED_ENTRIES: Final = 100_000
 """The number of journal entries at which `RunStore.remove_expired` ends, because a statement has a time limit."""
 
-MAX_SERVED: Final = 1_000
+MAX_SERVED: Final = 4_000
 """The number of turns that a worker remembers. The oldest ones are forgotten, and go first as before."""
 
 MAX_BLOCKED_KEYS: Final = 10

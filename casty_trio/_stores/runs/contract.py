@@ -10,8 +10,8 @@ A worker takes runs of its types, in this order:
 3. Due runs that have given up their place, by priority and due time, as far as their queues have room.
 4. New runs whose delay is over, in the order of J2, as far as their queues have room.
 
-Within a queue, priority decides between 3 and 4. At equal priority, they get its places alternately. Among all runs that
-need the same slot, 2 to 4 are equal: the slot goes to the highest priority, and then by turns.
+Between queues, 3 and 4 are equal. Within a queue, priority decides between them, and then they take turns on each worker.
+Among all runs that need the same slot, 2 to 4 are equal: the slot goes to the highest priority, and then by turns.
 
 Queues, and the types without a queue, take turns, so no backlog holds up another one. A run that gives up its place keeps
 its key if ``limit_per_key`` is 1. A worker passes over runs of other types, except within such a key.
