@@ -223,6 +223,7 @@ REMOVE_EXPIRED: Final = f"SELECT casty_remove_runs(ARRAY({EXPIRED.format(now=NOW
 class PostgresRuns(SqlRuns):
     """Keeps runs in PostgreSQL. Commands and commits travel as JSON."""
 
+    is_server = True
     _NOW = NOW
     _IN_NUMBERS = "= ANY(translate(?, '[]', '{}')::bigint[])"
     _RUNS_BY_KEY = """

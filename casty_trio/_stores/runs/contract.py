@@ -21,6 +21,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
+from typing import ClassVar
 
 from casty_trio._base.interfaces.workflow_handle import WorkflowStatus
 from casty_trio._stores.runs.records import (
@@ -42,6 +43,9 @@ from casty_trio._stores.runs.records import (
 
 class RunStore(ABC):
     """The value of `StateStore.runs`. It uses the connection of that store, and fails in the same ways."""
+
+    is_server: ClassVar[bool] = False
+    """Whether the database has its own processes, so that it can work while the node computes."""
 
     @abstractmethod
     async def apply(self, commands: Sequence[RunCommand]) -> list[CommandResult]:

@@ -55,7 +55,8 @@ class CommitQueue:
         """Return the numbers of the runs whose commits have no result yet."""
         return {pending.commit.number for pending in (*self.ready, *self._postponed)}
 
-    def next_batch(self) -> list[PendingCommit]:
+    def next_batch(self, limit: float) -> list[PendingCommit]:
+        """Return up to ``limit`` commits for the next exchange."""
         batch: list[PendingCommit] = []
         size = 0
         for pending in self.ready.next_batch() if self.ready else ():
@@ -63,7 +64,7 @@ class CommitQueue:
             commit = pending.commit
             size += len(commit.state or b"") + len(commit.outcome or b"") + sum(map(len, commit.entries))
             size += sum(len(each.body) for each in commit.commands) + sum(len(each.message) for each in commit.messages)
-            if size >= BATCH_BYTES:  # checked last, so that a larger commit is sent, too
+            if size >= BATCH_BYTES or len(batch) >= limit:  # checked last, so that a larger commit is sent, too
                 break
         return batch
 
