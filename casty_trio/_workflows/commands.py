@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from datetime import datetime, timedelta
+from hashlib import sha256
 from typing import Final
 
 from msgspec.structs import replace
 
-from casty_trio._actors.asks.idempotency_keys import KEY_LIFETIME
+from casty_trio._actors.asks.idempotency_keys import KEY_LIFETIME, AskKey, fingerprint
 from casty_trio._base.env import Env
 from casty_trio._base.interfaces.workflow_handle import QueueShape
 from casty_trio._base.validation import check_count, check_flag
@@ -84,6 +85,18 @@ def repeatable(command: RunCommand, env: Env, timeout: float) -> RunCommand:
     if command.action == "start" and not command.reuse_id and command.retention > timeout + RETENTION_MARGIN:
         return command  # its run id identifies it, which saves a row for each job
     return replace(command, token=env.token(16).hex(), keep=int(min(timeout, KEY_LIFETIME)))
+
+
+def compared_fingerprint(command: RunCommand, arguments: object) -> bytes:
+    """Return the hash of the ``arguments`` that each attempt of a step or a method has to repeat with a command (E2)."""
+    # Any second start with a used id ignores its argument. So a retry may pass another one, such as the current time.
+    return b"" if command.action == "start" and not command.reuse_id else fingerprint(arguments)
+
+
+def keyed(command: RunCommand, key: AskKey) -> RunCommand:
+    """Return a command that takes effect once, however many attempts of a step or a method send it with ``key`` (E2)."""
+    token = sha256("\0".join((command.kind, command.id, command.action, key.text)).encode()).hexdigest()[:32]
+    return replace(command, token=token, fingerprint=key.fingerprint, keep=min(key.keep, KEY_LIFETIME), message=key.message)
 
 
 def _declared_queue(options: WorkflowOptions, chosen: object) -> Queue:

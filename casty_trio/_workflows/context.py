@@ -607,6 +607,16 @@ class WorkflowContext:
         self._execution.refuse(reason)
 
 
+def refuse_own_start(gateway: EntityGateway, type_name: str, workflow_id: str) -> None:
+    """Pause the calling ``run`` or step if the workflow that it wants to start is its own. That start could never work."""
+    if not isinstance(ctx := current_context.get(), WorkflowContext):  # a child process has only a stand-in
+        return
+    own = ctx._node  # pyright: ignore[reportPrivateUsage] # hidden only from users
+    if (own.gateway, own.type_name, own.workflow_id) == (gateway, type_name, workflow_id):
+        reason = f"{type_name}/{workflow_id} starts its own id, which is in use until it ends: give the successor another id"
+        ctx._refuse(reason)  # pyright: ignore[reportPrivateUsage] # hidden only from users
+
+
 def _key_arguments(key: object) -> Arguments:
     return Arguments.of({"key": encode(key if isinstance(key, str) else fingerprint(key).hex())})
 

@@ -80,6 +80,24 @@ def _report(gateway: EntityGateway, command: RunCommand, result: CommandResult) 
         row = RunRow(number=0, kind=command.kind, id=command.id, run_id=command.run_id)
         reporter = WorkflowFailureReporter(gateway.runtime, row, WorkflowMeter(""), gateway.codec)
         reporter.report_dead_letter(command.body)
+    elif (reason := _why_ignored(command, result)) and gateway.runtime.repeat_log.allows("commands without an effect"):
+        gateway.runtime.log.warning("%s has had no effect, because %s", _title(command), reason)
+
+
+def _why_ignored(command: RunCommand, result: CommandResult) -> str:
+    """Return why the status of a workflow does not fit a command; empty if the sender has got what it wanted."""
+    match command.action, result.verdict:
+        case "start", "exists" if command.reuse_id:
+            return (
+                "the old run has not ended, and reuse_id=True does not wait for that: use one id for each version, with "
+                "the same key= in a queue with limit_per_key=1"
+            )
+        case "retry", "exists":
+            return "its status is neither failed nor cancelled: retry it only after such an end"
+        case "resume", "ended":
+            return "it has ended: retry() starts a failed or cancelled one anew"
+        case _:
+            return ""
 
 
 def _title(command: RunCommand) -> str:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
+from itertools import islice
 from os import PathLike
 from typing import Any, Final, Generic, NoReturn, ParamSpec, TypeVar, Unpack, overload
 
@@ -42,6 +43,7 @@ from casty_trio._wire.serialization.codec import Codec
 from casty_trio._wire.serialization.stored.state_codec import StateCodec
 from casty_trio._workflows.handles.handle import offline_handle
 from casty_trio._workflows.handles.many_starts import start_commands
+from casty_trio._workflows.handles.requests import MAX_BATCH
 from casty_trio._workflows.jobs.starter import JobBatch, check_job
 from casty_trio._workflows.run_ids import new_job_id
 from casty_trio.errors import SettingsError, UsageError
@@ -247,7 +249,7 @@ class Outbox:
         """Prepare starts of a job. The parameters are those of `ClusterClient.job`.
 
         The result has ``start``, ``start_many`` and their forms with ``_sync``. They take the session first, and return ids.
-        If ``unique`` drops a start at its delivery, no job ever has this id.
+        A start with ``unique`` returns None instead, because only its delivery decides which job does the work.
 
         Examples:
             >>> job_id = await outbox.job(send_invoice, key="acme").start(session, 17, language="de")
@@ -315,35 +317,42 @@ class OutboxJobStarter(Generic[P]):
         self._id = id
         self._options = options
 
-    def start(self, session: object, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, str]:
-        """Start a job with these arguments if the transaction commits. Await it for the id."""
+    def start(self, session: object, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, str | None]:
+        """Start a job with these arguments if the transaction commits. Await it for the id; None with ``unique``."""
         job_id = self._next_id()
-        return _then(
-            self._outbox.start(session, self._job, job_id, self._job.arguments(*args, **kwargs), **self._options), job_id
-        )
+        insertion = self._outbox.start(session, self._job, job_id, self._job.arguments(*args, **kwargs), **self._options)
+        return _then(insertion, _certain_id(job_id, self._options))
 
-    def start_sync(self, session: object, /, *args: P.args, **kwargs: P.kwargs) -> str:
+    def start_sync(self, session: object, /, *args: P.args, **kwargs: P.kwargs) -> str | None:
         """The form of `start` for a synchronous session."""
         job_id = self._next_id()
         self._outbox.start_sync(session, self._job, job_id, self._job.arguments(*args, **kwargs), **self._options)
-        return job_id
+        return _certain_id(job_id, self._options)
 
-    def start_many(self, session: object, items: Iterable[JobItem], /) -> Coroutine[Any, Any, list[str]]:
+    def start_many(self, session: object, items: Iterable[JobItem], /) -> Coroutine[Any, Any, list[str | None]]:
         """Start many jobs with one statement; see `JobStarter.start_many`. Await it for the ids."""
-        batch = self._batch(items)
-        return _then(self._outbox.start_many(session, self._job, batch), batch.ids)
+        batch, ids = self._batch(items)
+        return _then(self._outbox.start_many(session, self._job, batch), ids)
 
-    def start_many_sync(self, session: object, items: Iterable[JobItem], /) -> list[str]:
+    def start_many_sync(self, session: object, items: Iterable[JobItem], /) -> list[str | None]:
         """The form of `start_many` for a synchronous session."""
-        batch = self._batch(items)
+        batch, ids = self._batch(items)
         self._outbox.start_many_sync(session, self._job, batch)
-        return batch.ids
+        return ids
 
-    def _batch(self, items: Iterable[JobItem]) -> JobBatch:
-        return JobBatch(items, self._id, self._options, lambda arguments, options: self._next_id())
+    def _batch(self, items: Iterable[JobItem]) -> tuple[list[StartItem[JobArguments]], list[str | None]]:
+        """Return the items for `Outbox.start_many`, and the ids for the caller."""
+        batch = JobBatch(items, self._id, self._options, lambda arguments, options: self._next_id())
+        starts = list(islice(batch, MAX_BATCH + 1))  # enough for `start_many` to refuse a batch that is too long
+        return [*starts], [_certain_id(job_id, options) for job_id, _, options in starts]
 
     def _next_id(self) -> str:
         return new_job_id(self._env) if self._id is None else self._id
+
+
+def _certain_id(job_id: str, options: StartKeywords) -> str | None:
+    """Return the id of a start, or None if another job may absorb it."""
+    return job_id if options.get("unique") is None else None
 
 
 async def _then(insertion: Awaitable[object], result: R) -> R:

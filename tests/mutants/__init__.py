@@ -445,7 +445,19 @@ MUTANTS = [
         "J13",
         "a batch whose reply was lost runs again",
         "client/test_workflows.py::test_batch_whose_confirmation_is_lost_runs_once",
-        ("start_all", "repeatable(...)", "command"),
+        ("_repeatable_start", "repeatable(...)", "command"),
+    ),
+    _mutant(
+        "J13-attempt",
+        "a step that runs again repeats a batch with reuse_id",
+        "workflows/handles/test_givers.py::test_each_command_of_each_giver_takes_effect_once",
+        ("_repeatable_start", "keyed(...)", "command"),
+    ),
+    _mutant(
+        "F2-own",
+        "a workflow starts its own id, and nothing happens",
+        "workflows/handles/test_starts.py::test_workflow_that_starts_its_own_id_pauses",
+        ("RunHandle._start", "refuse_own_start(...)", "None"),
     ),
     _mutant(
         "J14",

@@ -144,7 +144,7 @@ async def start_functions(
     assert_type(await (await client.job(import_row).start({})).result(), int)
     assert_type(await system.workflow(count_words, "17").result(), int)
     assert_type(await client.job(count_words).start_many(count_words.arguments(each) for each in "ab"), list[str])
-    assert_type(await outbox.job(send_invoice).start(session, 17), str)
+    assert_type(await outbox.job(send_invoice).start(session, 17), str | None)
     await client.schedules.set("acme", send_invoice, Every(days=1), argument=send_invoice.arguments(17))
     await client.job(send_invoice).start("17")  # type: ignore[arg-type] # pyright: ignore[reportArgumentType]
     await client.job(import_row).start(17)  # type: ignore[arg-type] # pyright: ignore[reportArgumentType]

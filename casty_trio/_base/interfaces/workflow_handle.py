@@ -155,6 +155,7 @@ class WorkflowHandle(ABC, Generic[A, R]):
             delay: seconds, a `timedelta`, or a point in time with a time zone. Until then, the status is ``"queued"``.
                 Then it runs, or enters its queue.
             reuse_id: start a new run if the workflow with this id has ended. Its journal and its result are deleted.
+                The start does not wait for that end. A workflow that starts its own id pauses.
             unique: do nothing while a workflow of this class that was started with the same string waits for its first
                 turn. That one keeps its argument and its time. With ``delay``, a burst of changes thus causes one run.
 
@@ -253,7 +254,8 @@ class WorkflowHandle(ABC, Generic[A, R]):
 class JobStarter(ABC, Generic[P, R]):
     """Starts jobs of one function with the same options; the result of ``system.job(function)``.
 
-    If a step or the method of an entity runs again, its starts with the same arguments have no second effect.
+    If a step or the method of an entity runs again, its starts with the same ``id`` have no second effect. Without an
+    ``id``, that holds for starts with the same arguments.
     """
 
     __slots__ = ()

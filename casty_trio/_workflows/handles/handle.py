@@ -5,13 +5,11 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from contextlib import AbstractContextManager, nullcontext
-from hashlib import sha256
 from typing import Any, TypeVar, Unpack, cast
 
 import msgspec
-from msgspec.structs import replace
 
-from casty_trio._actors.asks.idempotency_keys import KEY_LIFETIME, AskKey, fingerprint
+from casty_trio._actors.asks.idempotency_keys import AskKey
 from casty_trio._base.failures import UnstorableIdError
 from casty_trio._base.interfaces.workflow_handle import StartKeywords, WorkflowHandle, WorkflowInfo
 from casty_trio._base.refs.entity import check_entity_message
@@ -24,7 +22,16 @@ from casty_trio._durable.entities.running_method import current_method
 from casty_trio._stores.runs.records import Action, RunCommand
 from casty_trio._stores.state_store import check_key
 from casty_trio._workflows.awaited_calls import ChildType, calls_of_run
-from casty_trio._workflows.commands import error_of, order_command, repeatable, start_command, unknown_workflow
+from casty_trio._workflows.commands import (
+    compared_fingerprint,
+    error_of,
+    keyed,
+    order_command,
+    repeatable,
+    start_command,
+    unknown_workflow,
+)
+from casty_trio._workflows.context import refuse_own_start
 from casty_trio._workflows.handles.requests import (
     REQUEST_TIMEOUT,
     Apply,
@@ -175,6 +182,7 @@ class RunHandle(WorkflowHandle[A, R], ProxyWrapper):
     def _start(self, argument: object, keywords: Mapping[str, Any]) -> RunCommand:
         for name in keywords.keys() - StartKeywords.__annotations__:
             raise InvalidCallError(f"start has no option {name}=: it has {', '.join(StartKeywords.__annotations__)}")
+        refuse_own_start(self.gateway, self._kind, self._id)
         encoded = self._type.encode_argument(argument)
         if calls_of_run() is not None:  # each replay has to make the same command, so its worker adds the rest
             return start_command(self._type.options, self._id, "", RunStart(encoded), **keywords)
@@ -198,7 +206,7 @@ class RunHandle(WorkflowHandle[A, R], ProxyWrapper):
     async def _apply(self, command: RunCommand, identity: object) -> bool | str:
         """Apply a command once. Return whether it had an effect, or the id of the workflow that has absorbed a start.
 
-        A repeated caller must pass the same ``identity``.
+        A repeated caller must pass the same ``identity``; `compared_fingerprint` has the exception.
         """
         if (calls := calls_of_run()) is not None:
             return await calls.command(self.gateway, command, identity)
@@ -216,15 +224,12 @@ class RunHandle(WorkflowHandle[A, R], ProxyWrapper):
         target = CalledMethod(self._kind, self._id, command.action)
 
         async def apply(key: AskKey) -> Returned:
-            token = sha256("\0".join((*target, key.text)).encode()).hexdigest()
-            keep = min(key.keep, KEY_LIFETIME)
-            keyed = replace(command, token=token, fingerprint=key.fingerprint, keep=keep, message=key.message)
-            reply = await self._runs.request(Apply(keyed), self._timeout)
+            reply = await self._runs.request(Apply(keyed(command, key)), self._timeout)
             if reply.verdict == "mismatch":
                 raise KeyReusedError(f"{self._kind}.{command.action} {OTHER_ARGUMENTS}")
             return Returned(msgspec.msgpack.encode(reply), has_effect=reply.verdict == "done")
 
-        call = nested.add(target, fingerprint(identity), None)
+        call = nested.add(target, compared_fingerprint(command, identity), None)
         call.coroutine = nested.send(call, apply)
         return msgspec.msgpack.decode(cast("Returned", await call.coroutine).value, type=RunReply)
 

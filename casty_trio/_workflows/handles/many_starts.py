@@ -7,16 +7,20 @@ from typing import Any, Final, cast
 
 from anyio.lowlevel import checkpoint
 
+from casty_trio._actors.asks.idempotency_keys import AskKey
+from casty_trio._base.env import Env
 from casty_trio._base.validation import refuse
 from casty_trio._durable.entities.gateway import EntityGateway
-from casty_trio._durable.entities.proxy import stored_calls
+from casty_trio._durable.entities.nested_calls import CalledMethod
+from casty_trio._durable.entities.proxy import OTHER_ARGUMENTS, stored_calls
+from casty_trio._durable.entities.running_method import current_method
 from casty_trio._stores.runs.records import CommandResult, RunCommand
 from casty_trio._wire.serialization.protocol_messages import encode_message
-from casty_trio._workflows.commands import check_batch_options, repeatable
+from casty_trio._workflows.commands import check_batch_options, compared_fingerprint, keyed, repeatable
 from casty_trio._workflows.handles.handle import offline_handle
 from casty_trio._workflows.handles.requests import MAX_BATCH, REQUEST_TIMEOUT, ApplyAll, RunGateway
 from casty_trio._workflows.workflow_type import workflow_type_of
-from casty_trio.errors import InvalidCallError, UsageError
+from casty_trio.errors import InvalidCallError, KeyReusedError, UsageError
 
 MAX_BATCH_BYTES: Final = 3 * 1024 * 1024
 """The maximum size of the commands of a batch. With their tokens, they fit into one message to a node."""
@@ -33,23 +37,40 @@ async def start_all(
         raise UsageError("each replay of run would repeat start_many: call it in a step")
     commands: list[RunCommand] = []
     await checkpoint()
-    for command in _encode_items(gateway, cls, items, options):
-        commands.append(repeatable(command, gateway.runtime.env, REQUEST_TIMEOUT))
+    for command, argument in _encode_items(gateway, cls, items, options):
+        commands.append(_repeatable_start(command, argument, gateway.runtime.env))
         if len(commands) % ITEMS_PER_TURN == 0:
             await checkpoint()
-    return list((await runs.request(ApplyAll(commands))).results) if commands else []
+    results = list((await runs.request(ApplyAll(commands))).results) if commands else []
+    for command, result in zip(commands, results, strict=True):
+        if result.verdict == "mismatch":
+            raise KeyReusedError(f"{command.kind}/{command.id}.start {OTHER_ARGUMENTS}")
+    return results
+
+
+def _repeatable_start(command: RunCommand, argument: object, env: Env) -> RunCommand:
+    """Return a start that takes effect once, also if a step or a method repeats it after its workflow has ended."""
+    if (method := current_method.get()) is None or not method.is_open:
+        return repeatable(command, env, REQUEST_TIMEOUT)
+    # The items are not registered as nested calls, because the next attempt may find other work.
+    method.may_have_outside_effect = True
+    nested = method.nested
+    number = nested.count(CalledMethod(command.kind, command.id, "start_many"))
+    digest = compared_fingerprint(command, [argument])
+    return keyed(command, AskKey(f"start_many#{number}#{nested.call_id}", digest, nested.keep, nested.position))
 
 
 def start_commands(
     gateway: EntityGateway, cls: Any, items: Iterable[object], options: Mapping[str, object]
 ) -> list[RunCommand]:
     """Return the commands of a batch, for the outbox."""
-    return list(_encode_items(gateway, cls, items, options))
+    return [command for command, _ in _encode_items(gateway, cls, items, options)]
 
 
 def _encode_items(
     gateway: EntityGateway, cls: Any, items: Iterable[object], options: Mapping[str, object]
-) -> Iterator[RunCommand]:
+) -> Iterator[tuple[RunCommand, object]]:
+    """Yield the command and the argument of each item."""
     workflow_type_of(gateway, cls)  # a wrong class is not the fault of an item
     if not isinstance(items, Iterable):
         refuse("items", items, "a list of pairs (id, argument)")
@@ -58,23 +79,23 @@ def _encode_items(
     size = 0
     try:
         for item in items:
-            command = _encode_item(gateway, cls, item, options)
+            command, argument = _encode_item(gateway, cls, item, options)
             size += len(encode_message(command))
             _check_room(ids, command.id, size)
             ids.add(command.id)
-            yield command
+            yield command, argument
     except UsageError as error:
         error.args = (f"start_many has stored nothing, because of the item at index {len(ids)}: {error}",)
         raise
 
 
-def _encode_item(gateway: EntityGateway, cls: Any, item: object, options: Mapping[str, object]) -> RunCommand:
+def _encode_item(gateway: EntityGateway, cls: Any, item: object, options: Mapping[str, object]) -> tuple[RunCommand, object]:
     values = cast("Sequence[Any]", item) if isinstance(item, tuple) else ()
     if len(values) == 3 and isinstance(values[2], dict):
         options = {**options, **cast("dict[str, object]", values[2])}
     elif len(values) != 2:
         raise InvalidCallError("an item is a tuple (id, argument) or (id, argument, dict of options)")
-    return offline_handle(gateway, cls, values[0]).as_tell("start", (values[1],), options)
+    return offline_handle(gateway, cls, values[0]).as_tell("start", (values[1],), options), values[1]
 
 
 def _check_room(earlier_ids: set[str], workflow_id: str, size: int) -> None:

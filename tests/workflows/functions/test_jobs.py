@@ -325,7 +325,7 @@ async def test_schedule_passes_the_defaults_or_its_arguments(autojump_clock: Moc
 async def test_outbox_starts_the_jobs_of_a_committed_transaction(node: TestSystem, tmp_path: Path) -> None:
     outbox = Outbox(tmp_path / "shop.db")
 
-    def write() -> list[str]:
+    def write() -> list[str | None]:
         with closing(sqlite3.connect(tmp_path / "shop.db")) as connection:
             outbox.job(invoice).start_sync(connection, 0)
             connection.rollback()
@@ -336,7 +336,7 @@ async def test_outbox_starts_the_jobs_of_a_committed_transaction(node: TestSyste
     ids = await anyio.to_thread.run_sync(write)
     node.attach_outbox(outbox)
     node.serve(invoice)
-    assert [await node.workflow(invoice, each).result() for each in ids] == ["1 de", "2 en"]
+    assert [await node.workflow(invoice, each).result() for each in ids if each] == ["1 de", "2 en"]
     assert await stored_orders(node) == [1, 2]
 
 
