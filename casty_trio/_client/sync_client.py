@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Generic, NoReturn, ParamSpec
 import anyio
 import anyio.lowlevel
 import cattrs
+from msgspec import UNSET, UnsetType
 
 from casty_trio._base.interfaces.context import EntityShape
 from casty_trio._base.interfaces.workflow_handle import (
@@ -225,9 +226,17 @@ class SyncClient:
     ) -> Iterator[tuple[str, T]]: ...
     @overload
     def find(
-        self, cls: WorkflowOrJob[Any, Any] | None = None, /, *, prefix: str = "", after: str = "", **fields: object
+        self,
+        cls: WorkflowOrJob[Any, Any] | None = None,
+        /,
+        *,
+        prefix: str | UnsetType = UNSET,
+        after: str = "",
+        **fields: object,
     ) -> SyncFoundWorkflows: ...
-    def find(self, cls: Any = None, /, *, prefix: str = "", after: str = "", **fields: object) -> Iterator[tuple[str, Any]]:
+    def find(
+        self, cls: Any = None, /, *, prefix: str | UnsetType = UNSET, after: str = "", **fields: object
+    ) -> Iterator[tuple[str, Any]]:
         """Iterate over the ids and states of entities, or over workflows; see `ClusterClient.find`.
 
         Examples:
@@ -431,7 +440,7 @@ class SyncFoundWorkflows(Iterator[tuple[str, WorkflowInfo]]):
         return self._call(lambda found: found.resume(force=force, accept_stored=accept_stored))
 
     def retry(self) -> int:
-        """Retry the failed and cancelled matches, except children, and return their number."""
+        """Retry the failed matches, except children, and return their number; see `FoundWorkflows.retry`."""
         return self._call(lambda found: found.retry())
 
     def _call(self, action: Callable[[FoundWorkflows], Awaitable[int]]) -> int:

@@ -365,19 +365,37 @@ def _needs_of_queued(row: RunRow, workers: Iterable[WorkerRow]) -> list[str]:
     return needs or ["max_steps of a node" if serving else "a node that serves it"]
 
 
-def info_of(row: RunRow, now: float, workers: Iterable[WorkerRow]) -> WorkflowInfo:
-    """Describe a run for users. ``now`` is the time of the store. Parts that cannot be decoded are left out."""
-    state = WorkflowState()
+def _needs_of_cancellation(row: RunRow, state: WorkflowState) -> list[str]:
+    """Describe what keeps a cancelled run from ending, in addition to `WorkflowState.waits_for`."""
+    if not state.cancels:
+        return ["a node that takes the cancellation"]
+    needs = ["a resume"] if row.status == "paused" else []
+    delayed = {number for number, failure in state.failures.items() if failure.due}
+    return needs + [f"step {each.name}" for each in state.open if each.kind == "step" and each.number not in delayed]
+
+
+def start_and_state(row: RunRow) -> tuple[RunStart, WorkflowState]:
+    """Decode the start and the state of a run, for display. A missing or damaged one is empty."""
     start = RunStart()
+    state = WorkflowState()
     with suppress(DecodeError):  # a worker pauses such a run, and stores the reason
         start = decode_record(RunStart, row.start)
         state = state if row.state is None else decode_record(WorkflowState, row.state)
+    return start, state
+
+
+def info_of(row: RunRow, now: float, workers: Iterable[WorkerRow]) -> WorkflowInfo:
+    """Describe a run for users. ``now`` is the time of the store. Parts that cannot be decoded are left out."""
+    start, state = start_and_state(row)
     if row.status != "queued":
         waits_for = [] if row.status in ENDED_STATUSES else state.waits_for()
     elif row.state is None and row.due is not None and row.due > now:
         waits_for = ["the end of its delay"]
     else:
         waits_for = _needs_of_queued(row, workers)
+    is_cancelling = row.status in UNFINISHED and (state.cancels > 0 or any(each.action == "cancel" for each in row.events))
+    if is_cancelling:
+        waits_for = _needs_of_cancellation(row, state) + waits_for
     unread = [each.encoded for each in state.inbox] + [each.body for each in row.events if each.action == "send"]
     return WorkflowInfo(
         row.status,
@@ -395,11 +413,13 @@ def info_of(row: RunRow, now: float, workers: Iterable[WorkerRow]) -> WorkflowIn
         key=row.key,
         argument=shown_value(start.argument, MAX_SHOWN_BYTES) if start.argument else None,
         attempts=state.attempts,
+        is_cancelling=is_cancelling,
         node=state.node,
         traceback=without_secrets(state.traceback, start.argument),
     )
 
 
+UNFINISHED: Final[tuple[WorkflowStatus, ...]] = ("queued", "running", "paused")
 ENDED_STATUSES: Final[tuple[WorkflowStatus, ...]] = ("completed", "failed", "cancelled")
 
 CANCELLED: Final = ("casty_trio.WorkflowCancelled",)

@@ -125,7 +125,8 @@ def test_many_workflows_are_started_listed_and_changed(client: SyncClient) -> No
     found = client.find(prefix="many")
     assert next(found)[0] == "many 2"
     assert list(dict(client.find(prefix="many", after=found.cursor))) == ["many 1", "many 0"]
-    assert (found.resume(), found.cancel(), client.workflow(Greeting, "many 0").retry(), found.retry()) == (0, 3, True, 2)
+    assert (found.resume(), found.cancel(), client.workflow(Greeting, "many 0").retry(), found.retry()) == (0, 3, True, 0)
+    assert client.find(Greeting, prefix="many", status="cancelled").retry() == 2
 
 
 def test_workflow_can_be_cancelled(client: SyncClient) -> None:

@@ -265,7 +265,7 @@ async def test_client_whose_role_may_not_change_runs_asks_a_node() -> None:
             assert await client.workflow(Import, "1").start("a")
             assert await client.workflow(Import, "1").result() == "a"
             assert await client.start_many(Import, [("1", "a"), ("2", "b")], delay=3600) == [False, True]
-            assert (await client.find().cancel(), await client.find().retry()) == (1, 1)
+            assert (await client.find().cancel(), await client.find(status="cancelled").retry()) == (1, 1)
 
 
 @pytest.mark.anyio

@@ -117,6 +117,6 @@ def node_is_killed() -> None:
         with SyncClient(system_name="django", store=store()) as client:
             client.run(lambda cluster: cluster.find(id=cancelled.id).cancel())
             assert "cancelled" in wait_for("FAILED", cancelled).errors[0].traceback
-            client.run(lambda cluster: cluster.find(id=cancelled.id).retry())
+            client.run(lambda cluster: cluster.find(id=cancelled.id, status="cancelled").retry())
             assert wait_for("SUCCESSFUL", cancelled).errors == []
     assert [error.exception_class for error in single.errors + repeated.errors] == [InterruptedError] * 2

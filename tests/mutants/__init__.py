@@ -475,7 +475,19 @@ MUTANTS = [
         "J16",
         "an action changes only the first page of a search",
         "workflows/handles/test_many.py::test_search_continues_at_its_cursor_and_an_action_reaches_all_pages",
-        ("FoundWorkflows._change", "_after(...)", "replace(query, before=1)"),
+        ("BulkAction.change_page", "query_after(...)", "replace(query, before=1)"),
+    ),
+    _mutant(
+        "J16-cancelled",
+        "a bulk retry undoes cancellations",
+        "cli/test_bulk_actions.py::test_same_filter_changes_the_same_workflows",
+        ("affected_statuses", "each != 'cancelled'", "True"),
+    ),
+    _mutant(
+        "J4-paused-child",
+        "only the parent of a paused child is examined",
+        "node/monitoring/test_held_up_workflows.py::test_paused_child_is_a_problem_of_the_queue_and_the_schedule",
+        ("find_paused_children", "range(MAX_GENERATIONS)", "range(1)"),
     ),
     _mutant(
         "J3-unserved",

@@ -80,6 +80,8 @@ class WorkflowInfo:
         node: the id of the node that has last started a step of it, or paused it. Without either, the first that ran it.
         traceback: its last exception, in a step or in ``run``; empty for none. It stays after the end. Here and in
             ``reason``, the secret strings of the argument are masked.
+        is_cancelling: whether it was cancelled, and has not ended yet. Then ``waits_for`` also has its running steps, such
+            as ``"step refund"``. ``find`` shows a cancellation only after a node has taken it.
     """
 
     status: WorkflowStatus
@@ -99,6 +101,7 @@ class WorkflowInfo:
     attempts: int = 0
     node: str = ""
     traceback: str = ""
+    is_cancelling: bool = False
 
 
 class StartKeywords(TypedDict, total=False):

@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any, Final, get_args
 
 import msgspec
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from casty_trio._base.env import Env
@@ -21,13 +22,8 @@ from casty_trio._node.monitoring.formatting import count
 from casty_trio._node.monitoring.inspector_results import Workflows
 from casty_trio._node.monitoring.requests import MAX_ROWS
 from casty_trio._node.monitoring.stored_workflows import COUNTED_STATUSES, total_of
-from casty_trio._node.monitoring.workflow_filters import (
-    StepProblem,
-    WorkflowAction,
-    WorkflowFilters,
-    affected_statuses,
-    parse_filters,
-)
+from casty_trio._node.monitoring.workflow_filters import StepProblem, WorkflowFilters, parse_filters
+from casty_trio._workflows.handles.bulk_actions import WorkflowAction, affected_statuses
 from casty_trio.errors import SettingsError, StoreUnavailableError
 
 PAST_TENSE: Final = {"retry": "retried", "resume": "resumed", "cancel": "cancelled"}
@@ -113,7 +109,6 @@ async def _read(options: argparse.Namespace, env: Env, type_name: str, before: i
 
 async def act(action: WorkflowAction, options: argparse.Namespace, env: Env) -> None:
     options.entity = options.entity or ""  # argparse would pass an empty default to `_not_empty`
-    options.reason = options.reason or ""
     flags = {name: True for name in ("force", "accept_stored") if getattr(options, name, False)}
     if options.all:
         await _act_on_all(action, flags, options, env)
@@ -136,12 +131,15 @@ async def act(action: WorkflowAction, options: argparse.Namespace, env: Env) -> 
 async def _act_on_all(action: WorkflowAction, flags: dict[str, Any], options: argparse.Namespace, env: Env) -> None:
     if "/" in options.entity:
         raise SettingsError("--all takes only a type, without an id: use --prefix to select ids")
-    page = await _read(options, env, options.entity, 0, 1)
+    as_of = None
     if not options.yes:
+        page = await _read(options, env, options.entity, 0, 1)
+        as_of = page.as_of
         _confirm(action, page, options)  # no client is open meanwhile, because this blocks the loop
     async with create_client(options, env) as client:
         method = getattr(client.inspector, f"{action}_all")
-        changed = await method(options.entity, as_of=page.as_of, reason=options.reason, **flags, **_filters(options))
+        reason = options.reason or UNSET
+        changed = await method(options.entity or UNSET, as_of=as_of, reason=reason, **flags, **_filters(options))
     if options.json:
         write_json({"count": changed, "action": action})
     else:

@@ -29,8 +29,7 @@ from casty_trio._stores.runs.records import RunRow
 from casty_trio._stores.state_store import StateStore
 from casty_trio._wire.serialization.types.message_types import signature_of
 from casty_trio._workflows.deploy_check import pause_after_replay, pause_at_start
-from casty_trio._workflows.handles.search import UNFINISHED
-from casty_trio._workflows.records import RunStart, decode_record
+from casty_trio._workflows.records import UNFINISHED, RunStart, decode_record
 from casty_trio._workflows.workflow import is_workflow, workflow_class
 from casty_trio._workflows.workflow_type import WorkflowType, workflow_type_of
 from casty_trio.errors import DecodeError, SettingsError, UsageError

@@ -6,6 +6,7 @@ import heapq
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, Generic, NamedTuple, TypeAlias, TypeVar
 
 import anyio
@@ -38,12 +39,14 @@ from casty_trio._node.monitoring.metrics.reports import NodeReport
 from casty_trio._node.monitoring.node_view import EntityPart, MemberPart, NodeView
 from casty_trio._node.monitoring.requests import Request
 from casty_trio._node.monitoring.store_view import StoreView
+from casty_trio._node.monitoring.stored_workflows import is_selected
 from casty_trio._node.runtime.runtime import ClusterRuntime
-from casty_trio._stores.runs.records import QueueChange, RunCommand, RunQuery
+from casty_trio._stores.runs.records import QueueChange, RunQuery
 from casty_trio._stores.state_store import is_storable
 from casty_trio._workflows.commands import order_command, repeatable
-from casty_trio._workflows.handles.requests import Apply, ApplyAll, ChangeQueue, Describe, FindRuns
-from casty_trio._workflows.handles.search import UNFINISHED
+from casty_trio._workflows.handles.bulk_actions import BulkAction
+from casty_trio._workflows.handles.requests import Apply, ChangeQueue, Describe, FindRuns
+from casty_trio._workflows.records import UNFINISHED
 from casty_trio.errors import AskError, AskTimeoutError, RequestRefusedError
 
 T = TypeVar("T")
@@ -67,7 +70,7 @@ REFUSALS: Final = {
 }
 """The error messages for an action on a workflow, by the verdict of the store."""
 
-Control: TypeAlias = requests.ControlWorkflow | requests.ControlPage
+Control: TypeAlias = requests.ControlWorkflow | BulkAction
 
 
 class Parts(NamedTuple, Generic[T]):
@@ -341,26 +344,21 @@ class ClusterView:
         """Retry, resume or cancel one page of a list, in one transaction. ``asker`` names the sender in the log."""
         if self._store is None:
             raise RequestRefusedError(f"{self._runtime.node_id} has no store, so it has no workflows")
-        rows, following = await self._store.select_workflows(request)
-        if not rows:
-            if not request.before:  # this refuses a type with a typing error
-                await self._workflows(requests.GetWorkflows(request.query, 0, 1))
-            return requests.PageControlled(0, following)
-        commands = [self._command(request, row.kind, row.id, row.run_id) for row in reversed(rows)]
-        results = (await self._runs.request(ApplyAll(commands), WORKFLOW_TIMEOUT)).results
-        done = [command for command, result in zip(commands, results, strict=True) if result.verdict == "done"]
-        for command in done:
-            self._node.cluster_log.info("%s %s", asker, _action_text(request, command.kind, command.id))
-        return requests.PageControlled(len(done), following)
-
-    def _command(self, request: Control, kind: str, workflow_id: str, run_id: str = "") -> RunCommand:
-        command = order_command(request.action, kind, workflow_id, request.order, run_id)
-        return repeatable(command, self._runtime.env, WORKFLOW_TIMEOUT)
+        bulk = request.bulk
+        changed, rest = await bulk.change_page(
+            self._runs, self._runtime.env, WORKFLOW_TIMEOUT, partial(is_selected, request)
+        )
+        if rest is None and not bulk.query.before:  # nothing matches: this refuses a type with a typing error
+            await self._workflows(requests.GetWorkflows(bulk.query, 0, 1))
+        for run in changed:
+            self._node.cluster_log.info("%s %s", asker, _action_text(bulk, run.kind, run.id))
+        return requests.PageControlled(len(changed), None if rest is None else replace(request, bulk=rest))
 
     async def _control(self, request: requests.ControlWorkflow) -> None:
         verdict = "unknown"
         if self._store is not None and is_storable(request.type) and is_storable(request.id):
-            command = self._command(request, request.type, request.id)
+            command = order_command(request.action, request.type, request.id, request.order)
+            command = repeatable(command, self._runtime.env, WORKFLOW_TIMEOUT)
             verdict = (await self._runs.request(Apply(command), WORKFLOW_TIMEOUT)).verdict
         if verdict in REFUSALS:
             raise RequestRefusedError(REFUSALS[verdict].format(escaped(f"{request.type}/{request.id}")))

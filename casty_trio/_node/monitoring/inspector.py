@@ -27,14 +27,9 @@ from casty_trio._node.monitoring.inspector_results import (
     Workflows,
 )
 from casty_trio._node.monitoring.requests import MAX_ROWS, Request
-from casty_trio._node.monitoring.workflow_filters import (
-    ALLOWED_STATUSES,
-    WorkflowAction,
-    WorkflowFilters,
-    checked_string,
-    query_of,
-)
+from casty_trio._node.monitoring.workflow_filters import WorkflowFilters, checked_string, query_of
 from casty_trio._stores.state_store import MAX_KEY_BYTES, is_storable
+from casty_trio._workflows.handles.bulk_actions import ALLOWED_STATUSES, BulkAction, WorkflowAction, refuse_empty_filters
 from casty_trio._workflows.queue_options import check_limit
 from casty_trio._workflows.records import Order
 from casty_trio.errors import AskError, SettingsError
@@ -197,10 +192,10 @@ class Inspector:
 
     async def retry_all(
         self,
-        type: str = "",  # noqa: A002 - as in the records
+        type: str | UnsetType = UNSET,  # noqa: A002 - as in the records
         *,
         as_of: float | None = None,
-        reason: str = "",
+        reason: str | UnsetType = UNSET,
         **filters: Unpack[WorkflowFilters],
     ) -> int:
         """Retry the failed workflows that match the filters, except children, and return their number.
@@ -209,11 +204,14 @@ class Inspector:
         it again with the same ``as_of``, and none is retried twice.
 
         Parameters:
-            type: see `workflows`.
-            as_of: `Workflows.as_of` of the list that you have seen; by default, now. A workflow that has started or
-                changed after this time is left out.
+            type: the name of their type; by default, all types.
+            as_of: `Workflows.as_of` of the list that you have seen. A workflow that has started or changed after this time
+                is left out. Without it, this changes the same workflows as `FoundWorkflows.retry`.
             reason: only those whose `WorkflowRow.reason` contains this string.
             filters: see `workflows`.
+
+        Raises:
+            SettingsError: ``type``, ``reason`` or a filter is empty. Leave it out to match all workflows.
 
         Examples:
             >>> await system.inspector.retry_all(queue="invoices", reason="ConnectionError")
@@ -223,10 +221,10 @@ class Inspector:
 
     async def resume_all(
         self,
-        type: str = "",  # noqa: A002 - as in the records
+        type: str | UnsetType = UNSET,  # noqa: A002 - as in the records
         *,
         as_of: float | None = None,
-        reason: str = "",
+        reason: str | UnsetType = UNSET,
         force: bool = False,
         accept_stored: bool = False,
         **filters: Unpack[WorkflowFilters],
@@ -237,10 +235,10 @@ class Inspector:
 
     async def cancel_all(
         self,
-        type: str = "",  # noqa: A002 - as in the records
+        type: str | UnsetType = UNSET,  # noqa: A002 - as in the records
         *,
         as_of: float | None = None,
-        reason: str = "",
+        reason: str | UnsetType = UNSET,
         force: bool = False,
         **filters: Unpack[WorkflowFilters],
     ) -> int:
@@ -361,14 +359,16 @@ def _order(force: bool, accept_stored: bool = False) -> Order:
 
 
 def _first_page(
-    action: WorkflowAction, type_name: str, filters: WorkflowFilters, order: Order, as_of: object, reason: str
+    action: WorkflowAction, type_name: str | UnsetType, filters: WorkflowFilters, order: Order, as_of: object, reason: object
 ) -> requests.ControlPage:
-    query = query_of(type_name, filters)
+    refuse_empty_filters({"type": type_name, "reason": reason, **filters})
+    query = query_of("" if type_name is UNSET else type_name, filters)
     for status in query.statuses:
         check_choice(f"the status of workflows to {action}", status, ALLOWED_STATUSES[action])
     if as_of is not None and not (isinstance(as_of, float) and math.isfinite(as_of)):
         refuse("as_of", as_of, "the value as_of of a list of workflows")
-    return requests.ControlPage(action, query, order, checked_string("reason", reason), as_of)
+    text = "" if reason is UNSET else checked_string("reason", reason)
+    return requests.ControlPage(BulkAction(action, query, order), text, as_of)
 
 
 async def _control_pages(send: Callable[[Request], Awaitable[bytes]], request: requests.ControlPage | None) -> int:
@@ -378,7 +378,7 @@ async def _control_pages(send: Callable[[Request], Awaitable[bytes]], request: r
             reply = requests.unpack(await send(request), requests.PageControlled)
         except AskError as error:
             if total:
-                error.add_note(f"At least {total:,} of the workflows have got the request to {request.action}.")
+                error.add_note(f"At least {total:,} of the workflows have got the request to {request.bulk.action}.")
             raise
         total += reply.count
         request = reply.following

@@ -38,13 +38,15 @@ OUTBOX_LATE_AFTER: Final = 60.0
 CERTIFICATE_NOTICE: Final = 14 * 86_400.0
 """Seconds before the expiry of a certificate from which it is reported."""
 
+CHILD_REMEDY: Final = "Remove the cause and resume the child, or cancel its parent by force"
+
 
 class Problem(msgspec.Struct, frozen=True):
     """One thing that needs attention.
 
     Attributes:
         kind: the kind of the problem.
-        subject: the entity, actor, type, queue, store or member that has it.
+        subject: the entity, actor, type, queue, schedule, store or member that has it.
         node: the nodes that report it; empty if it concerns a member or the whole cluster.
         text: the rest of the sentence that starts with the subject.
         activity: the work of the entity or actor; None for other subjects.
@@ -69,6 +71,7 @@ class Problem(msgspec.Struct, frozen=True):
         "unserved",
         "snapshot",
         "queue",
+        "schedule",
         "outbox",
         "stuck",
         "flooded",
@@ -98,7 +101,7 @@ def find_problems(cluster: ClusterDetail, top: Top) -> list[Problem]:
     actors = {(each.node, each.path): each for each in (*top.stuck, *top.queued, *top.failing)}
     problems = [*_of_store(cluster), *_of_members(cluster)]
     problems += [problem for report in reports for problem in _of_node(report, cluster.seen_by)]
-    problems += [*_of_failed_messages(reports), *_of_workflows(reports)]
+    problems += [*_of_failed_messages(reports), *_of_workflows(reports), *_of_schedules(reports)]
     problems += [problem for each in queues_of(cluster) if (problem := problem_of_queue(each))]
     problems += [problem for each in actors.values() for problem in problems_of_actor(each, now)]
     return sorted(problems, key=lambda problem: not problem.is_severe)
@@ -144,7 +147,7 @@ def status_of_queue(queue: QueueReport) -> Literal["paused", "blocked", "stalled
 
 
 def problem_of_queue(queue: QueueReport) -> Problem | None:
-    """Return why ``queue`` holds up its waiting workflows, with the remedy; None if it works, or none waits."""
+    """Return why ``queue`` holds up workflows, with the remedy; None if it works."""
     waiting = count(queue.queued, "queued workflow")
     if queue.is_paused and queue.queued:
         return Problem("queue", queue.name, "", f"is paused, and has {waiting}. Resume it to start them", is_severe=False)
@@ -153,6 +156,9 @@ def problem_of_queue(queue: QueueReport) -> Problem | None:
             f"has the blocked {'key' if len(keys) == 1 else 'keys'} {', '.join(map(repr, keys))}. Workflows wait behind one "
             "that is paused, is failing, or has no node: remove the cause, or cancel that one"
         )
+        return Problem("queue", queue.name, "", text, is_severe=False)
+    if queue.paused_child:
+        text = f"has a workflow that keeps its place while the child {queue.paused_child} is paused. {CHILD_REMEDY}"
         return Problem("queue", queue.name, "", text, is_severe=False)
     if queue.standstill < STANDSTILL_AFTER:
         return None
@@ -207,6 +213,13 @@ def _of_workflows(reports: list[NodeReport]) -> Iterator[Problem]:
         yield Problem("failing", name, "", f"{text} whose step has been failing for over {duration_text(FAILING_AFTER)}")
     for name, text in highest(((name, each.hung) for name, each in types), "workflow"):
         yield Problem("hung", name, "", f"{text} whose thread has outlived its time limit. A restart of its node ends it")
+
+
+def _of_schedules(reports: list[NodeReport]) -> Iterator[Problem]:
+    blocked = {name: child for report in reports for name, child in report.blocked_schedules.items()}
+    for name, child in sorted(blocked.items()):
+        text = f"skips its runs, because an earlier one stays an overlap while the child {child} is paused. {CHILD_REMEDY}"
+        yield Problem("schedule", name, "", text, is_severe=False)
 
 
 def _of_store(cluster: ClusterDetail) -> Iterator[Problem]:

@@ -12,10 +12,10 @@ from typing import Annotated, Final, Literal, TypeAlias, TypeVar
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
-from casty_trio._node.monitoring.workflow_filters import WorkflowAction
 from casty_trio._stores.runs.records import RunQuery
 from casty_trio._wire.serialization.types.type_names import message
 from casty_trio._wire.transport.messages import ShardQuery
+from casty_trio._workflows.handles.bulk_actions import BulkAction, WorkflowAction
 from casty_trio._workflows.records import Order
 from casty_trio.errors import ReplyDecodeError
 
@@ -150,12 +150,9 @@ class ControlWorkflow(_Request, frozen=True):
 class ControlPage(_Request, frozen=True):
     """Asks for an action on one page of a list of workflows; see `Inspector.retry_all`. The reply is `PageControlled`."""
 
-    action: WorkflowAction
-    query: RunQuery
-    order: Order
+    bulk: BulkAction
     reason: str
     as_of: float | None
-    before: Position = 0
 
 
 class PageControlled(msgspec.Struct, frozen=True):

@@ -32,12 +32,11 @@ from casty_trio._node.monitoring.inspector_results import (
     StoredType,
     Workflows,
 )
-from casty_trio._node.monitoring.requests import ControlPage, GetFailedMessages, GetSchedules, GetWorkflows
+from casty_trio._node.monitoring.requests import GetFailedMessages, GetSchedules, GetWorkflows
 from casty_trio._node.monitoring.stored_jobs import JobCounts, StoredJobs
 from casty_trio._node.monitoring.stored_values import MAX_STATE_LENGTH, bounded_value, message_detail
 from casty_trio._node.monitoring.stored_workflows import StoredWorkflows
 from casty_trio._stores import system_records
-from casty_trio._stores.runs.records import RunRow
 from casty_trio._stores.state_store import StateStore, is_storable
 from casty_trio.errors import RequestRefusedError, StoreUnavailableError
 
@@ -131,10 +130,6 @@ class StoreView:
         except StoreUnavailableError:
             return page
         return replace(page, counts=counts)
-
-    async def select_workflows(self, request: ControlPage) -> tuple[list[RunRow], ControlPage | None]:
-        """See `StoredWorkflows.select`. A failed read raises `StoreUnavailableError`."""
-        return await self._within(CHANGE_TIMEOUT, partial(self._workflows.select, request))
 
     async def job_counts(self, *, is_worker: bool) -> JobCounts:
         """Count the workflows that need attention. A failed read raises `StoreUnavailableError`."""

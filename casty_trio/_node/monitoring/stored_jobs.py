@@ -15,12 +15,12 @@ from casty_trio._base.failures import shortened
 from casty_trio._durable.entities.gateway import EntityGateway
 from casty_trio._node.monitoring.inspector_results import QueueList, ScheduleList, ScheduleRow
 from casty_trio._node.monitoring.metrics.reports import QueueReport
+from casty_trio._node.monitoring.paused_children import PausedChildren, find_paused_children
 from casty_trio._node.monitoring.requests import MAX_ROWS, GetSchedules
 from casty_trio._stores.runs.records import QueueRow, RunQuery
 from casty_trio._stores.state_index import StatePage, StateQuery
 from casty_trio._stores.state_store import StateStore, is_storable
-from casty_trio._workflows.handles.search import UNFINISHED
-from casty_trio._workflows.records import FAILING_AFTER
+from casty_trio._workflows.records import FAILING_AFTER, UNFINISHED
 from casty_trio._workflows.schedules.records import SCHEDULE_TYPE, ScheduleState
 
 MAX_QUEUES: Final = 200
@@ -34,7 +34,7 @@ COUNTED_PER_SECOND: Final = 2_000
 
 
 class JobCounts(msgspec.Struct, frozen=True):
-    """The part of a `NodeReport` that comes from the store. The dicts count workflows by their type."""
+    """The part of a `NodeReport` that comes from the store. Workflows are counted by their type."""
 
     queues: tuple[QueueReport, ...] = ()
     old_snapshot: str = ""
@@ -42,6 +42,7 @@ class JobCounts(msgspec.Struct, frozen=True):
     failing: dict[str, int] = {}
     hung: dict[str, int] = {}
     unserved: dict[str, int] = {}
+    blocked_schedules: dict[str, str] = {}
 
 
 class StoredJobs:
@@ -60,7 +61,8 @@ class StoredJobs:
         if not (is_worker or unfinished):
             return JobCounts()
         rows = await runs.queues(max_queued=LONG_QUEUE)
-        queues = await self._reports([await self._with_length(row) for row in rows[:MAX_QUEUES]])
+        children = await find_paused_children(runs, counts)
+        queues = await self._reports([await self._with_length(row) for row in rows[:MAX_QUEUES]], children)
         old_snapshot = shortened(await self._store.old_snapshot())
         if not unfinished:
             return JobCounts(queues, old_snapshot)
@@ -74,6 +76,9 @@ class StoredJobs:
             ),
             hung=await self._count_by_type(RunQuery(statuses=UNFINISHED, is_hung=True), unfinished),
             unserved={kind: min(unfinished[kind], MAX_ROWS) for kind in sorted(unfinished.keys() - served)[:MAX_QUEUES]},
+            blocked_schedules={
+                name: each for name, each in children.by_schedule.items() if await self._skips_overlaps(name)
+            },
         )
 
     async def _with_length(self, row: QueueRow) -> QueueRow:
@@ -95,24 +100,34 @@ class StoredJobs:
 
     async def queues(self) -> QueueList:
         """Read the limits and lengths of all queues."""
-        return QueueList(await self._reports(await self._store.runs.queues()))
+        runs = self._store.runs
+        children = await find_paused_children(runs, await runs.count(1))
+        return QueueList(await self._reports(await runs.queues(), children))
 
-    async def _reports(self, rows: list[QueueRow]) -> tuple[QueueReport, ...]:
+    async def _reports(self, rows: list[QueueRow], children: PausedChildren) -> tuple[QueueReport, ...]:
         now = await self._store.runs.current_time() if rows else 0.0
-        return tuple(_queue_report(row, now) for row in rows[:MAX_QUEUES])
+        return tuple(_queue_report(row, now, children.by_queue.get(row.name, "")) for row in rows[:MAX_QUEUES])
 
     async def schedules(self, request: GetSchedules) -> ScheduleList:
         """One page of the schedules, in the order of their names."""
         if not (is_storable(request.prefix) and is_storable(request.after)):
             return ScheduleList()
+        states, after = await self._schedule_states(request.prefix, request.after, request.limit)
+        return ScheduleList(tuple(_schedule_row(name, state) for name, state in states.items() if state.exists), after)
+
+    async def _skips_overlaps(self, name: str) -> bool:
+        states, _ = await self._schedule_states(name, "", 1)  # a name comes before all others that start with it
+        state = states.get(name, ScheduleState())
+        return state.definition is not None and state.definition.when.overlap == "skip" and not state.is_paused
+
+    async def _schedule_states(self, prefix: str, after: str, limit: int) -> tuple[dict[str, ScheduleState], str | None]:
+        """Return one page of states by their names, and the ``after`` of the next page."""
         self._gateway.codec.declare(ScheduleState)
-        query = StateQuery(SCHEDULE_TYPE, prefix=request.prefix, after=request.after, limit=request.limit)
-        page = await self._store.find(query) or StatePage()
-        states: dict[str, ScheduleState] = {name: self._gateway.codec.decode(stored) for name, stored in page.states}
-        return ScheduleList(tuple(_schedule_row(name, state) for name, state in states.items() if state.exists), page.after)
+        page = await self._store.find(StateQuery(SCHEDULE_TYPE, prefix=prefix, after=after, limit=limit)) or StatePage()
+        return {name: self._gateway.codec.decode(stored) for name, stored in page.states}, page.after
 
 
-def _queue_report(row: QueueRow, now: float) -> QueueReport:
+def _queue_report(row: QueueRow, now: float, paused_child: str) -> QueueReport:
     oldest = now if row.oldest is None else row.oldest
     return QueueReport(
         name=row.name,
@@ -128,6 +143,7 @@ def _queue_report(row: QueueRow, now: float) -> QueueReport:
         oldest_queued=max(0.0, now - oldest),  # the clock of the store may have jumped back
         standstill=max(0.0, now - max(oldest, row.last_admitted or 0.0)),
         blocked_keys=tuple(map(shortened, row.blocked_keys)),
+        paused_child=paused_child,
     )
 
 

@@ -17,28 +17,28 @@ from casty_trio._base.interfaces.workflow_handle import WorkflowStatus
 from casty_trio._durable.entities.messages import Raised, Returned
 from casty_trio._node.monitoring.agent_steps import AgentSteps
 from casty_trio._node.monitoring.inspector_results import OperationDetail, Value, WorkflowDetail, WorkflowRow, Workflows
-from casty_trio._node.monitoring.requests import MAX_ROWS, ControlPage, GetWorkflows
+from casty_trio._node.monitoring.requests import ControlPage, GetWorkflows
 from casty_trio._node.monitoring.stored_values import MAX_MESSAGE_LENGTH, MAX_STATE_LENGTH, bounded_value
-from casty_trio._node.monitoring.workflow_filters import affected_statuses
 from casty_trio._stores.runs.contract import RunStore
 from casty_trio._stores.runs.records import RunLookup, RunQuery, RunRow, WorkerRow
 from casty_trio._stores.state_store import is_storable
 from casty_trio._wire.serialization.stored.shown_values import without_secrets
 from casty_trio._wire.serialization.stored.state_codec import encode
-from casty_trio._workflows.handles.search import UNFINISHED
+from casty_trio._workflows.handles.requests import FoundRun
 from casty_trio._workflows.records import (
     ENDED_STATUSES,
     MAX_CHARACTERS,
+    UNFINISHED,
     JournalEntry,
     OpenOperation,
     Operation,
     Phase,
-    RunStart,
     StepFailure,
     WorkflowState,
     decode_outcome,
     decode_record,
     info_of,
+    start_and_state,
     workers_for,
 )
 from casty_trio._workflows.replay.execution import REMEDY
@@ -98,18 +98,6 @@ class StoredWorkflows:
     async def counts(self, query: RunQuery) -> dict[str, dict[WorkflowStatus, int]]:
         return await self._runs.count_matches(replace(query, statuses=COUNTED_STATUSES, limit=MAX_COUNT))
 
-    async def select(self, request: ControlPage) -> tuple[list[RunRow], ControlPage | None]:
-        """Return the runs of one page that an action applies to, and the request for the next page, if there is one."""
-        query = request.query
-        as_of = await self._runs.current_time() if request.as_of is None else request.as_of
-        statuses = affected_statuses(request.action, query.statuses[0] if query.statuses else None)
-        page = replace(query, statuses=statuses, after=None, before=request.before, limit=MAX_ROWS)
-        rows = await self._runs.find(page) if statuses else []
-        selected = [row for row in rows if _was_listed(row, request, as_of)]
-        if request.reason:
-            selected = [row for row in selected if request.reason in _summary(row, as_of, ()).reason]
-        return selected, replace(request, as_of=as_of, before=rows[-1].number) if rows else None
-
     async def visit(
         self, kind: str, visitor: Callable[[list[RunRow]], Awaitable[None]], statuses: tuple[WorkflowStatus, ...] = ()
     ) -> None:
@@ -134,7 +122,7 @@ class StoredWorkflows:
 
     async def detail(self, row: RunRow, now: float, max_entries: int = MAX_ENTRIES) -> WorkflowDetail:
         """The progress of one workflow. Of a journal with over ``max_entries``, it reads only the start and the end."""
-        start, state = _records_of(row)
+        start, state = start_and_state(row)
         first = last = list[JournalEntry]()
         with suppress(DecodeError):  # the operator still has to see the reason of the pause, and the buttons
             first = last = await self.journal(row, max(0, row.entries - max_entries))
@@ -187,13 +175,16 @@ def total_of(page: Workflows, statuses: Sequence[WorkflowStatus], type_name: str
     return f"{total:,}+" if has_stopped else f"{total:,}" if total else ""
 
 
-def _was_listed(row: RunRow, request: ControlPage, as_of: float) -> bool:
-    """Whether a run that matches now has also matched at the time ``as_of``. In doubt, it has not."""
-    query = request.query
-    if request.action == "cancel" and not (query.statuses or query.failing_for or query.is_hung or request.reason):
-        return row.started <= as_of  # it has been unfinished ever since
-    is_just_taken = row.status == "running" and row.state is None  # only a commit sets `changed`
-    return row.changed <= as_of and not is_just_taken
+def is_selected(request: ControlPage, run: FoundRun) -> bool:
+    """Whether a found run has the ``reason``, and has also matched at ``as_of``. In doubt, it has not."""
+    query = request.bulk.query
+    if request.reason not in _cause(run.info.reason, run.info.status):
+        return False
+    if request.as_of is None:
+        return True
+    if request.bulk.action == "cancel" and not (query.statuses or query.failing_for or query.is_hung or request.reason):
+        return run.started <= request.as_of  # it has been unfinished ever since
+    return run.changed is not None and run.changed <= request.as_of
 
 
 def split_remedy(reason: str) -> tuple[str, str]:
@@ -203,22 +194,19 @@ def split_remedy(reason: str) -> tuple[str, str]:
     return reason, "Correct the code, and deploy it. A new node tries again by itself; resume() tries immediately"
 
 
-def _records_of(row: RunRow) -> tuple[RunStart, WorkflowState]:
-    """Decode the start and the state of a run. A missing or damaged one is empty."""
-    start = RunStart()
-    state = WorkflowState()
-    with suppress(DecodeError):
-        start = decode_record(RunStart, row.start)
-        state = state if row.state is None else decode_record(WorkflowState, row.state)
-    return start, state
+def _cause(reason: str, status: WorkflowStatus) -> str:
+    """Return the reason of a pause or a failure without the parts that are the same for many causes."""
+    if status == "paused":
+        return _without(STEP_REMEDY, _without(REMEDY, reason))
+    return reason.removeprefix("casty_trio.errors.StepFailedError: ")
 
 
-def _reason_and_remedy(row: RunRow, state: WorkflowState) -> tuple[str, str]:
+def _remedy(row: RunRow, state: WorkflowState) -> str:
     if row.status != "paused":
-        return row.reason.removeprefix("casty_trio.errors.StepFailedError: "), ""  # the cause follows, and matters more
+        return ""
     if row.tried_by and not state.set_aside:
-        return split_remedy(row.reason)
-    return _without(STEP_REMEDY, row.reason), f"{STEP_REMEDY}. Finished steps do not run again"
+        return split_remedy(row.reason)[1]
+    return f"{STEP_REMEDY}. Finished steps do not run again"
 
 
 def _without(remedy: str, reason: str) -> str:
@@ -226,10 +214,9 @@ def _without(remedy: str, reason: str) -> str:
 
 
 def _summary(row: RunRow, now: float, workers: Sequence[WorkerRow]) -> WorkflowRow:
-    start, state = _records_of(row)
+    start, state = start_and_state(row)
     info = info_of(row, now, workers)
-    reason, remedy = _reason_and_remedy(replace(row, reason=info.reason), state)  # its secrets are masked
-    is_cancelled = bool(state.cancels) or any(each.action == "cancel" for each in row.events)
+    reason = _cause(info.reason, row.status)  # its secrets are masked
     return WorkflowRow(
         row.kind,
         row.id,
@@ -238,8 +225,8 @@ def _summary(row: RunRow, now: float, workers: Sequence[WorkerRow]) -> WorkflowR
         row.changed if row.status in ENDED_STATUSES else state.changed or row.changed,  # a release is no progress
         shortened(reason, MAX_CHARACTERS),
         waits_for=tuple(shortened(name) for name in info.waits_for[:3]),
-        is_cancelling=is_cancelled and row.status in UNFINISHED,
-        remedy=remedy,
+        is_cancelling=info.is_cancelling,
+        remedy=_remedy(row, state),
         parent=None if start.parent is None else (start.parent.type_name, start.parent.workflow_id),
         queue=row.queue,
         key=row.key,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from datetime import UTC, datetime
-from typing import Final, Literal, TypeAlias, TypedDict, cast, get_args
+from typing import Literal, TypeAlias, TypedDict, cast, get_args
 
 from msgspec.structs import replace
 
@@ -17,13 +17,6 @@ from casty_trio._workflows.records import FAILING_AFTER
 from casty_trio.errors import SettingsError, UsageError
 
 StepProblem: TypeAlias = Literal["failing", "hung"]
-WorkflowAction: TypeAlias = Literal["retry", "resume", "cancel"]
-
-ALLOWED_STATUSES: Final[dict[WorkflowAction, tuple[WorkflowStatus, ...]]] = {
-    "retry": ("failed", "cancelled"),
-    "resume": ("paused",),
-    "cancel": search.UNFINISHED,
-}
 
 
 class WorkflowFilters(TypedDict, total=False):
@@ -53,13 +46,6 @@ def query_of(type_name: str, filters: WorkflowFilters) -> RunQuery:
         raise SettingsError(str(error)) from error
     failing_for = FAILING_AFTER if problem == "failing" else None
     return replace(query, kind=checked_string("type", type_name), failing_for=failing_for, is_hung=problem == "hung")
-
-
-def affected_statuses(action: WorkflowAction, status: WorkflowStatus | None) -> tuple[WorkflowStatus, ...]:
-    """Return the statuses that an action changes in a list with the filter ``status``."""
-    if status is None:  # a cancellation was intended, so only its own list undoes it
-        return tuple(each for each in ALLOWED_STATUSES[action] if each != "cancelled")
-    return (status,) if status in ALLOWED_STATUSES[action] else ()
 
 
 def parse_filters(strings: Mapping[str, str | None]) -> WorkflowFilters:

@@ -7,6 +7,8 @@ from collections.abc import AsyncIterator, Iterable
 from functools import partial
 from typing import Any, ParamSpec, TypeVar, Unpack, overload
 
+from msgspec import UNSET, UnsetType
+
 from casty_trio._base.interfaces.workflow_handle import (
     JobArguments,
     JobShape,
@@ -127,10 +129,16 @@ class WorkflowAccess(EntityAccess):
     ) -> AsyncIterator[tuple[str, S]]: ...
     @overload
     def find(
-        self, cls: WorkflowOrJob[Any, Any] | None = None, /, *, prefix: str = "", after: str = "", **fields: object
+        self,
+        cls: WorkflowOrJob[Any, Any] | None = None,
+        /,
+        *,
+        prefix: str | UnsetType = UNSET,
+        after: str = "",
+        **fields: object,
     ) -> FoundWorkflows: ...
     def find(
-        self, cls: Any = None, /, *, prefix: str = "", after: str = "", **fields: object
+        self, cls: Any = None, /, *, prefix: str | UnsetType = UNSET, after: str = "", **fields: object
     ) -> AsyncIterator[tuple[str, Any]]:
         """Iterate over the ids and states of the entities of a class, in the order of the ids. This starts no entity.
 
@@ -158,6 +166,8 @@ class WorkflowAccess(EntityAccess):
             >>> await system.find(status="failed", key="acme").retry()
             3
         """
+        id_prefix = "" if prefix is UNSET else prefix
         if cls is not None and not is_workflow(cls):
-            return FoundEntities[Any](self._entities, cls, prefix, after, fields)
-        return FoundWorkflows(self._runs, self._entities.runtime.env, query_of(cls, prefix, after, fields))
+            return FoundEntities[Any](self._entities, cls, id_prefix, after, fields)
+        query = query_of(cls, id_prefix, after, fields)
+        return FoundWorkflows(self._runs, self._entities.runtime.env, query, {"prefix": prefix, **fields})

@@ -7,7 +7,7 @@ from typing import Annotated, Final, Protocol, TypeAlias
 import msgspec
 
 from casty_trio._base.interfaces.workflow_handle import WorkflowInfo
-from casty_trio._stores.runs.records import CommandResult, QueueChange, QueueRow, RunCommand, RunQuery, Verdict
+from casty_trio._stores.runs.records import CommandResult, QueueChange, QueueRow, RunCommand, RunQuery, RunRow, Verdict
 
 REQUEST_TIMEOUT: Final = 35.0
 """Seconds for which a caller waits by default. That is as long as for the call of an entity."""
@@ -82,13 +82,24 @@ RunRequest: TypeAlias = Apply | ApplyAll | Describe | AwaitEnd | FindRuns | List
 
 
 class FoundRun(msgspec.Struct, frozen=True, array_like=True):
-    """The fields of a `RunRow` that identify it, and its description."""
+    """The fields of a `RunRow` that identify it, its description, and its times.
+
+    Attributes:
+        changed: the time of its last change; None if a node has taken it, and has not committed yet.
+    """
 
     number: int
     kind: str
     id: str
     run_id: str
     info: WorkflowInfo
+    started: float
+    changed: float | None
+
+    @classmethod
+    def of(cls, row: RunRow, info: WorkflowInfo) -> FoundRun:
+        is_just_taken = row.status == "running" and row.state is None  # only a commit sets `changed`
+        return cls(row.number, row.kind, row.id, row.run_id, info, row.started, None if is_just_taken else row.changed)
 
 
 class RunReply(msgspec.Struct, frozen=True, omit_defaults=True):

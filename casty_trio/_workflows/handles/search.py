@@ -9,7 +9,6 @@ from datetime import datetime
 from typing import Any, Final, Self, cast, get_args
 
 from anyio.lowlevel import checkpoint
-from msgspec.structs import replace
 
 from casty_trio._base.env import Env
 from casty_trio._base.failures import UnstorableIdError
@@ -17,17 +16,15 @@ from casty_trio._base.interfaces.workflow_handle import WorkflowInfo, WorkflowSt
 from casty_trio._base.validation import check_choice, check_flag, check_text, refuse
 from casty_trio._durable.entities.find import check_id_range
 from casty_trio._durable.entities.proxy import stored_calls
-from casty_trio._stores.runs.records import Action, RunQuery
+from casty_trio._stores.runs.records import RunQuery
 from casty_trio._stores.state_store import check_key
-from casty_trio._workflows.commands import order_command, repeatable
-from casty_trio._workflows.handles.requests import REQUEST_TIMEOUT, ApplyAll, FindRuns, FoundRun, RunGateway
+from casty_trio._workflows.handles.bulk_actions import BulkAction, WorkflowAction, query_after, refuse_empty_filters
+from casty_trio._workflows.handles.requests import REQUEST_TIMEOUT, FindRuns, FoundRun, RunGateway
 from casty_trio._workflows.records import Order
 from casty_trio._workflows.workflow import options_of
 from casty_trio.errors import UsageError
 
 FILTERS: Final = ("status", "queue", "key", "since", "until", "id", "prefix")
-
-UNFINISHED: Final[tuple[WorkflowStatus, ...]] = ("queued", "running", "paused")
 
 
 class FoundWorkflows(AsyncIterator[tuple[str, WorkflowInfo]]):
@@ -43,7 +40,7 @@ class FoundWorkflows(AsyncIterator[tuple[str, WorkflowInfo]]):
     | ``after`` | the `cursor` of the previous page |
 
     `cancel`, `resume` and `retry` search again, and change all matches, up to 100 in one transaction, in no defined order.
-    After an `AskError`, some may have been changed.
+    After an `AskError`, some may have been changed. They raise a `SettingsError` for ``prefix=""``, which matches all.
 
     Examples:
         >>> failed = system.find(status="failed", key="acme", since=datetime.now(UTC) - timedelta(days=1))
@@ -52,9 +49,10 @@ class FoundWorkflows(AsyncIterator[tuple[str, WorkflowInfo]]):
         >>> await failed.retry()
     """
 
-    def __init__(self, runs: RunGateway, env: Env, query: RunQuery) -> None:
+    def __init__(self, runs: RunGateway, env: Env, query: RunQuery, filters: Mapping[str, object]) -> None:
         self._runs = runs
         self._env = env
+        self._filters = filters  # in the query, an empty filter looks like an omitted one
         self._search = query
         self._rest = query  # finds the workflows that the iterator has not returned
         self._page = deque[FoundRun]()
@@ -74,7 +72,7 @@ class FoundWorkflows(AsyncIterator[tuple[str, WorkflowInfo]]):
                 self._page.extend(found)
                 self._has_ended = not found
         run = self._page.popleft()
-        self._rest = _after(self._rest, run)
+        self._rest = query_after(self._rest, run)
         return run.id, run.info
 
     @property
@@ -84,36 +82,32 @@ class FoundWorkflows(AsyncIterator[tuple[str, WorkflowInfo]]):
 
     async def cancel(self, *, force: bool = False) -> int:
         """Cancel the matches that have not ended, and return their number; see `WorkflowHandle.cancel`."""
-        return await self._change("cancel", UNFINISHED, Order(force))
+        return await self._change("cancel", Order(force))
 
     async def resume(self, *, force: bool = False, accept_stored: bool = False) -> int:
         """Resume the paused matches, and return their number; see `WorkflowHandle.resume`."""
-        return await self._change("resume", ("paused",), Order(force, accept_stored))
+        return await self._change("resume", Order(force, accept_stored))
 
     async def retry(self) -> int:
-        """Retry the failed and cancelled matches, except children, and return their number; see `WorkflowHandle.retry`."""
-        return await self._change("retry", ("failed", "cancelled"), Order())
+        """Retry the failed matches, except children, and return their number; see `WorkflowHandle.retry`.
 
-    async def _change(self, action: Action, statuses: tuple[WorkflowStatus, ...], order: Order) -> int:
+        Cancelled matches are retried only if ``status`` names ``"cancelled"``.
+        """
+        return await self._change("retry", Order())
+
+    async def _change(self, action: WorkflowAction, order: Order) -> int:
+        refuse_empty_filters(self._filters)
         check_flag("force", order.force)
         check_flag("accept_stored", order.accept_stored)
         if stored_calls.get() is not None:
             raise UsageError(f"each replay of run would repeat find(...).{action}: call it in a step")
         await checkpoint()
-        statuses = tuple(each for each in self._search.statuses or statuses if each in statuses)
-        # Going from the newest to the oldest ends even while new workflows start, and meets no retried one again.
-        query = replace(self._search, statuses=statuses, after=self._search.after or None)
         count = 0
-        while statuses and (found := (await self._runs.request(FindRuns(query))).found):
-            commands = [order_command(action, run.kind, run.id, order, run.run_id) for run in reversed(found)]
-            reply = await self._runs.request(ApplyAll([repeatable(each, self._env, REQUEST_TIMEOUT) for each in commands]))
-            count += sum(result.verdict == "done" for result in reply.results)
-            query = _after(query, found[-1])
+        rest: BulkAction | None = BulkAction(action, self._search, order)
+        while rest is not None:
+            changed, rest = await rest.change_page(self._runs, self._env, REQUEST_TIMEOUT)
+            count += len(changed)
         return count
-
-
-def _after(query: RunQuery, run: FoundRun) -> RunQuery:
-    return replace(query, before=run.number) if query.after is None else replace(query, after=run.id)
 
 
 def query_of(cls: Any, prefix: str, after: str, filters: Mapping[str, Any]) -> RunQuery:

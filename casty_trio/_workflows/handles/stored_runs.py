@@ -140,7 +140,7 @@ class StoredRuns:
                 rows = await self._call(lambda store: store.runs.find(query))
                 now = await self._call(lambda store: store.runs.current_time()) if rows else 0.0
                 workers = await self._call(lambda store: workers_for(store.runs, rows))
-                found = (FoundRun(row.number, row.kind, row.id, row.run_id, info_of(row, now, workers)) for row in rows)
+                found = (FoundRun.of(row, info_of(row, now, workers)) for row in rows)
                 return RunReply(found=tuple(found))
             case ListQueues(name):
                 return RunReply(queues=tuple(await self._call(lambda store: store.runs.queues(name))))

@@ -8,6 +8,7 @@ from typing import Any, Final, TypeAlias
 from urllib.parse import urlencode
 
 import anyio
+from msgspec import UNSET
 from starlette.exceptions import HTTPException
 
 from casty_trio._node.monitoring.inspector import Inspector
@@ -15,6 +16,7 @@ from casty_trio._node.monitoring.inspector_results import Top
 from casty_trio._node.monitoring.metrics.reports import is_internal_type
 from casty_trio._node.monitoring.problem_detection import find_problems, problem_of_queue, queues_of
 from casty_trio._node.monitoring.workflow_filters import WorkflowFilters, parse_filters
+from casty_trio._workflows.handles.bulk_actions import refuse_empty_filters
 from casty_trio.errors import CastyError
 from casty_trio.web._dashboard.summaries import branches_of, methods_of, spans_of, steps_of, types_of
 from casty_trio.web._dashboard.template_filters import link
@@ -237,7 +239,8 @@ async def _act_on_all(visit: Visit, action: Callable[..., Awaitable[int]]) -> st
         as_of = float(visit.text("as_of")) if "as_of" in visit.query else None
     except ValueError:
         raise HTTPException(400, "the parameter as_of must be a number") from None
-    changed = await action(visit.query.get("type", ""), as_of=as_of, **parse_filters(visit.query))
+    refuse_empty_filters({name: visit.query.get(name) for name in FILTERS})
+    changed = await action(visit.query.get("type", UNSET), as_of=as_of, **parse_filters(visit.query))
     return link("workflows", **visit.filters, changed=changed)
 
 

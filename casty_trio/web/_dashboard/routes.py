@@ -12,8 +12,9 @@ from starlette.responses import HTMLResponse, RedirectResponse, Response
 from starlette.routing import BaseRoute, Route
 
 from casty_trio._base.env import RealEnv
-from casty_trio._node.monitoring import formatting, problem_detection, stored_workflows, workflow_filters
+from casty_trio._node.monitoring import formatting, problem_detection, stored_workflows
 from casty_trio._node.system import ClusteredActorSystem
+from casty_trio._workflows.handles import bulk_actions
 from casty_trio.errors import CastyError, RequestRefusedError, SettingsError
 from casty_trio.web._admin.context import Admin
 from casty_trio.web._admin.login import read_form
@@ -99,7 +100,7 @@ def _templates() -> jinja2.Environment:
         summaries.failures_of,
         summaries.worst_types,
         stored_workflows.total_of,
-        workflow_filters.affected_statuses,
+        bulk_actions.affected_statuses,
         problem_detection.problems_of_actor,
         problem_detection.status_of_queue,
     )

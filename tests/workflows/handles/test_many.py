@@ -216,7 +216,7 @@ async def test_search_continues_at_its_cursor_and_an_action_reaches_all_pages(
     found = node.find(cls)
     first, _ = await anext(found)
     assert [first, *await ids(node.find(cls, after=found.cursor))] == (names if cls else names[::-1])
-    assert (await found.cancel(), await found.retry()) == (250, 250)
+    assert (await found.cancel(), await node.find(cls, status="cancelled").retry()) == (250, 250)
 
 
 async def test_actions_change_only_matches_with_a_status_that_fits(node: TestSystem) -> None:

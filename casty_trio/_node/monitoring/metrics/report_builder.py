@@ -86,6 +86,7 @@ def report_node(node: ClusterRuntime, counts: JobCounts) -> NodeReport:
         store=None if report.store is None else replace(report.store, old_snapshot=counts.old_snapshot),
         queues=counts.queues,
         unserved_workflows=counts.unserved,
+        blocked_schedules=counts.blocked_schedules,
     )
 
 

@@ -240,6 +240,7 @@ class QueueReport(msgspec.Struct, frozen=True, kw_only=True):
         standstill: time for which workflows have waited while the queue has admitted none; 0 if none waits.
         blocked_keys: with ``limit_per_key=1``, up to ten keys whose workflows wait behind one that is paused, waits for a
             retry, or has no node. The keys are in no metric.
+        paused_child: a paused workflow, as ``Type/id``, whose parent or other ancestor keeps a place; empty for none.
     """
 
     name: str
@@ -255,6 +256,7 @@ class QueueReport(msgspec.Struct, frozen=True, kw_only=True):
     oldest_queued: float = 0.0
     standstill: float = 0.0
     blocked_keys: tuple[str, ...] = ()
+    paused_child: str = ""
 
 
 class MemberReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -304,6 +306,7 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
         queues: the queues of the whole cluster, at most 200, if this node serves workflows or some are unfinished. They
             are some seconds old.
         unserved_workflows: number of unfinished workflows for each type that no node serves, at most 100. It is as old.
+        blocked_schedules: the schedules whose running workflow is an overlap and has a paused child, each with that child.
     """
 
     system: str
@@ -326,6 +329,7 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
     types: tuple[TypeReport, ...] = ()
     queues: tuple[QueueReport, ...] = ()
     unserved_workflows: dict[str, int] = {}
+    blocked_schedules: dict[str, str] = {}
 
     def type(self, name: str) -> TypeReport:
         """The report of one sharded type, singleton or family.
