@@ -69,7 +69,12 @@ __all__ = [
 
 
 class CastyError(Exception):
-    """The base class of all exceptions of this library."""
+    """The base class of the errors that this library defines and raises.
+
+    Some, such as `StepFailedError`, are also an `ApplicationError`. The exceptions that the program raises are no
+    `CastyError`: its own application errors, `RetryAfter` and `NonRetryableError`. Neither are cancellations, nor the
+    errors of channels, which are those of Trio and anyio.
+    """
 
 
 class ApplicationError(Exception):
@@ -89,7 +94,7 @@ class ApplicationError(Exception):
 # Workflows
 
 
-class StepFailedError(ApplicationError):
+class StepFailedError(ApplicationError, CastyError):
     """All attempts of a step with ``on_failure="raise"`` have failed. ``run`` may catch it.
 
     Attributes:
@@ -145,11 +150,11 @@ class NonRetryableError(Exception):
     """
 
 
-class AwaitedWorkflowCancelledError(ApplicationError):
+class AwaitedWorkflowCancelledError(ApplicationError, CastyError):
     """The workflow has no result, because it was cancelled. ``result()`` and ``ctx.child`` raise it."""
 
 
-class WorkflowExistsError(ApplicationError):
+class WorkflowExistsError(ApplicationError, CastyError):
     """The id that was given to ``ctx.child`` belongs to another workflow. No child was started."""
 
 
@@ -157,27 +162,27 @@ class WorkflowPausedError(CastyError):
     """The workflow has no result, because it is paused. The error has the reason. Ask again after a correction."""
 
 
-class UnknownQueueError(ApplicationError):
+class UnknownQueueError(ApplicationError, CastyError):
     """No workflow class has a queue with this name."""
 
 
-class UnknownWorkflowError(ApplicationError):
+class UnknownWorkflowError(ApplicationError, CastyError):
     """No workflow with this id was started, or its retention is over."""
 
 
-class UnknownScheduleError(ApplicationError):
+class UnknownScheduleError(ApplicationError, CastyError):
     """There is no schedule with this name."""
 
 
-class DeclaredScheduleError(ApplicationError):
+class DeclaredScheduleError(ApplicationError, CastyError):
     """The schedule comes from ``schedule=`` of a class, so only a deploy can change or remove it."""
 
 
-class WorkflowEndedError(ApplicationError):
+class WorkflowEndedError(ApplicationError, CastyError):
     """The workflow has ended, so it receives no more messages."""
 
 
-class WorkflowInboxFullError(ApplicationError):
+class WorkflowInboxFullError(ApplicationError, CastyError):
     """Too many messages wait for the workflow, or too many workflows for its result. This one was not accepted."""
 
 

@@ -33,3 +33,8 @@ def test_public_modules_have_all_names_of_their_kind() -> None:
 def test_public_modules_are_attributes_of_the_package() -> None:
     program = "import casty_trio as c; c.discovery, c.errors, c.events, c.leases, c.settings, c.stores, c.tls"
     assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 0
+
+
+def test_only_the_exceptions_that_programs_raise_are_no_casty_errors() -> None:
+    others = {name for name in errors.__all__ if not issubclass(getattr(errors, name), errors.CastyError)}
+    assert others == {"ApplicationError", "NonRetryableError", "RetryAfter"}

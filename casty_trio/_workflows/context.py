@@ -457,7 +457,7 @@ class WorkflowContext:
                 self._refuse(f"the step {caller.title} calls the step {step.name}, and would bypass its limit: do it in run")
             if step.options.process:
                 self._refuse(f"the step {caller.title} calls {step.name}, and would bypass its process=True: do it in run")
-            nested: Coroutine[Any, Any, Any] = call_nested(step, args, kwargs)
+            nested: Coroutine[Any, Any, Any] = call_nested(step, args, kwargs, self._node.gateway.runtime.env)
             return nested
         with self._in_run(f"the step {step.name}"):
             method, own = self._node.steps.method_of(step), args[: bool(step.owner)]

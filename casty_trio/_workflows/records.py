@@ -22,7 +22,8 @@ from casty_trio._durable.entities.messages import Raised, Returned
 from casty_trio._stores.runs.contract import RunStore
 from casty_trio._stores.runs.records import FORCED_OUTCOME, RunRow, WorkerRow
 from casty_trio._wire.serialization.protocol_messages import MALFORMED
-from casty_trio._wire.serialization.stored.shown_values import shown_value, without_secrets
+from casty_trio._wire.serialization.stored.secret_mask import SecretMask
+from casty_trio._wire.serialization.stored.shown_values import shown_value
 from casty_trio._wire.serialization.stored.state_codec import stored_name
 from casty_trio._wire.serialization.types.secret_values import WithEncodedValues
 from casty_trio._workflows.loop.timers import length_of
@@ -397,11 +398,12 @@ def info_of(row: RunRow, now: float, workers: Iterable[WorkerRow]) -> WorkflowIn
     if is_cancelling:
         waits_for = _needs_of_cancellation(row, state) + waits_for
     unread = [each.encoded for each in state.inbox] + [each.body for each in row.events if each.action == "send"]
+    secrets = SecretMask(start.argument)
     return WorkflowInfo(
         row.status,
         datetime.fromtimestamp(row.started, UTC),
         datetime.fromtimestamp(row.changed, UTC) if row.status in ENDED_STATUSES else None,
-        without_secrets(row.reason, start.argument),
+        secrets.mask_text(row.reason),
         tuple(waits_for),
         None if start.parent is None else f"{start.parent.type_name}/{start.parent.workflow_id}",
         state.usage,
@@ -415,7 +417,7 @@ def info_of(row: RunRow, now: float, workers: Iterable[WorkerRow]) -> WorkflowIn
         attempts=state.attempts,
         is_cancelling=is_cancelling,
         node=state.node,
-        traceback=without_secrets(state.traceback, start.argument),
+        traceback=secrets.mask_text(state.traceback),
     )
 
 

@@ -129,7 +129,7 @@ class _TestNode(TestSystem):
     async def _keep_exception(self, attempt: Attempt, perform: Callable[[], Awaitable[None]]) -> None:
         await perform()
         if (error := attempt.result.error if isinstance(attempt.result, Failed) else attempt.error) is not None:
-            self._exceptions[traceback_of(error)] = error
+            self._exceptions[traceback_of(attempt.mask_error(error))] = error
 
     def raise_new_failure(self) -> None:
         for failure in self._database.execute(FAILURES).fetchall():

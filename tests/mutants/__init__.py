@@ -1211,7 +1211,7 @@ MUTANTS = [
         "E6-generated",
         "a generated value that a caller has seen is not stored",
         "durable/entities/test_programs.py::test_generated_value_that_was_only_read_survives_passivation",
-        ("MethodRunner._store_changes", "state.generated and run.has_used_state", "False"),
+        ("MethodRunner._store_changes", "state.has_generated_values and run.has_used_state", "False"),
     ),
     _mutant(
         "E6-assigned",
@@ -1346,6 +1346,12 @@ MUTANTS = [
         "the admin app accepts requests without the token",
         "web/test_admin_app.py::test_strangers_get_only_probes_and_metrics_without_ids_and_states",
         ("Login.intercept", "self._has_cookie(request, key)", "True"),
+    ),
+    _mutant(
+        "M4-step",
+        "the error of a step shows a secret of its arguments",
+        "workflows/worker/test_secrets_in_errors.py::test_error_of_a_step_shows_no_secret_of_its_arguments",
+        ("Attempt.mask_error", "self.secrets.mask_error(error)", "error"),
     ),
     _mutant(
         "M4",

@@ -42,6 +42,9 @@ from casty_trio._base.refs.traced_message import LAST_TIME, MAX_BAGGAGE, TraceCo
 from casty_trio._wire.serialization.types.type_names import wire_name
 from casty_trio.errors import ApplicationError
 
+ErrorMask = Callable[[BaseException], BaseException]
+"""Returns the exception that a span records in place of one that may contain secrets."""
+
 MAX_CHAIN_DURATION: Final = 60.0
 """The age of a trace, in seconds, from which a tell or a timer starts a new trace that links to it."""
 
@@ -102,13 +105,14 @@ class OpenSpan(NamedTuple):
     context: Context
     wall_time: Callable[[], float]
 
-    def end(self, error: BaseException | None = None) -> None:
+    def end(self, error: BaseException | None = None, mask: ErrorMask | None = None) -> None:
         """End the span. An error sets its status, unless it is an `ApplicationError`, which is a regular reply."""
         if not self.span.is_recording():
             return
         error = error.failure if isinstance(error, UndecidedFailure) else error
         now = _nanoseconds(self.wall_time())
         if error is not None and not isinstance(error, ApplicationError):
+            error = error if mask is None else mask(error)
             self.span.set_attribute("error.type", type(error).__qualname__)
             self.span.set_status(StatusCode.ERROR, describe_error(error))
             if isinstance(error, Exception):
@@ -117,13 +121,13 @@ class OpenSpan(NamedTuple):
         self.span.end(now)
 
     @contextmanager
-    def around(self) -> Generator[None]:
+    def around(self, mask: ErrorMask | None = None) -> Generator[None]:
         """Make it the current span in a block, and end it afterwards."""
         try:
             with current_context(self.context):
                 yield
         except BaseException as error:
-            self.end(error)
+            self.end(error, mask)
             raise
         self.end()
 
@@ -217,13 +221,15 @@ class Tracer:
         return current_context(trace.set_span_in_context(_span_of(stored), with_baggage(Context(), stored.baggage)))
 
     @contextmanager
-    def span(self, name: str, cause: TraceContext | None = None, **attributes: str | int) -> Generator[None]:
+    def span(
+        self, name: str, cause: TraceContext | None = None, *, mask: ErrorMask | None = None, **attributes: str | int
+    ) -> Generator[None]:
         """Run a block in a new child span of ``cause``, by default of the current span. Outside a trace, create no span."""
         parent = trace.get_current_span() if cause is None else _span_of(cause)
         if not _is_traced(parent):
             yield
             return
-        with self._start_or_link(name, SpanKind.INTERNAL, parent, attributes, cause, may_link=True).around():
+        with self._start_or_link(name, SpanKind.INTERNAL, parent, attributes, cause, may_link=True).around(mask):
             yield
 
     # --- Senders ------------------------------------------------------------------------------------------------------

@@ -76,7 +76,7 @@ class BehaviorRunner(Runner):
         if state.is_event_sourced or result is None or (type(result) is not type(state.value) and _is_instruction(result)):
             raise self._wrong_result(result)
         new_state = state.encode(result)
-        if not state.is_stored or state.generated or state.differs(new_state.encoded):
+        if not state.is_stored or state.has_generated_values or state.differs(new_state.encoded):
             transaction.store_state(new_state)
         else:
             transaction.continue_with(new_state)

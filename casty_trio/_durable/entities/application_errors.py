@@ -7,6 +7,7 @@ are not called, because each may have other parameters.
 from __future__ import annotations
 
 import inspect
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
@@ -29,8 +30,8 @@ class ErrorCodec:
         self._fields: dict[tuple[type, str], AnnotationCodec] = {}
         self._classes: dict[str, type[ApplicationError]] = {}
 
-    def encode(self, error: ApplicationError) -> Raised:
-        """Encode an error.
+    def encode(self, error: ApplicationError, mask: Callable[[str], str] = str) -> Raised:
+        """Encode an error. ``mask`` changes its message and the strings in its ``args``, but no attribute.
 
         Raises:
             EncodeError: one of its attributes cannot be sent.
@@ -39,7 +40,8 @@ class ErrorCodec:
         classes = tuple(wire_name(each) for each in cls.__mro__ if issubclass(each, ApplicationError))
         try:
             fields = {name: self._field(cls, name).encode(value, check=True) for name, value in fields_of(error).items()}
-            return Raised(classes, error_message(error), self._any.encode(error.args), fields)
+            args = tuple(mask(each) if type(each) is str else each for each in error.args)
+            return Raised(classes, mask(error_message(error)), self._any.encode(args), fields)
         except EncodeError as problem:
             raise EncodeError(
                 f"{cls.__name__} cannot be sent to the caller: give it only values that can be sent, in attributes that its "

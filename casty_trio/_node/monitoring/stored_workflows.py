@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
-from functools import partial
 from itertools import islice
 from typing import Final, TypeAlias
 
@@ -22,7 +21,7 @@ from casty_trio._node.monitoring.stored_values import MAX_MESSAGE_LENGTH, MAX_ST
 from casty_trio._stores.runs.contract import RunStore
 from casty_trio._stores.runs.records import RunLookup, RunQuery, RunRow, WorkerRow
 from casty_trio._stores.state_store import is_storable
-from casty_trio._wire.serialization.stored.shown_values import without_secrets
+from casty_trio._wire.serialization.stored.secret_mask import SecretMask
 from casty_trio._wire.serialization.stored.state_codec import encode
 from casty_trio._workflows.handles.requests import FoundRun
 from casty_trio._workflows.records import (
@@ -132,7 +131,7 @@ class StoredWorkflows:
         omitted = max(0, row.entries - len(last))
         shown = _shown_operations(state, openings)
         agents = AgentSteps()
-        mask = partial(without_secrets, encoded=start.argument)
+        mask = SecretMask(start.argument).mask_text
         for failure in state.failures.values():
             failure.reason = mask(failure.reason)
         journal = tuple(_entry_details(last, omitted, openings, agents, mask))

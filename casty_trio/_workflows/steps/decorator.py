@@ -14,7 +14,7 @@ from typing import Any, Final, Literal, NamedTuple, ParamSpec, Protocol, TypedDi
 import anyio
 import msgspec
 
-from casty_trio._base.env import default_env
+from casty_trio._base.env import Env, default_env
 from casty_trio._base.failure_guards import fail_on_exit
 from casty_trio._base.restart_strategies import Backoff
 from casty_trio._base.validation import (
@@ -243,21 +243,21 @@ def _mark_as_coroutine_function(function: Callable[..., object]) -> None:
 
 
 def call_directly(
-    function: Callable[..., Any], args: tuple[object, ...], kwargs: Mapping[str, object]
+    function: Callable[..., Any], args: tuple[object, ...], kwargs: Mapping[str, object], env: Env | None = None
 ) -> Coroutine[Any, Any, Any]:
     """Call the function of a step without its options, and without a journal. A plain ``def`` runs in a thread."""
     call = partial(function, *args, **kwargs)
-    return call() if is_async(function) else default_env.get()().run_sync(fail_on_exit()(call))
+    return call() if is_async(function) else (env or default_env.get()()).run_sync(fail_on_exit()(call))
 
 
-def call_nested(step: StepDefinition, args: tuple[object, ...], kwargs: Mapping[str, object]) -> Any:
+def call_nested(step: StepDefinition, args: tuple[object, ...], kwargs: Mapping[str, object], env: Env | None = None) -> Any:
     """Call a step as a part of another one. A thread cannot await, so it gets the result of a plain ``def`` itself."""
     try:
         anyio.get_cancelled_exc_class()
     except RuntimeError:  # this thread has no event loop
         pass
     else:
-        return call_directly(step.function, args, kwargs)
+        return call_directly(step.function, args, kwargs, env)
     return step.function(*args, **kwargs)
 
 
@@ -317,14 +317,14 @@ def encode_result(title: str, codec: AnnotationCodec, result: object) -> bytes:
         raise EncodeError(f"the result of {title} cannot be stored, because {error}") from error
 
 
-def encode_error(errors: ErrorCodec, error: ApplicationError) -> Raised:
-    """Encode the error of ``run`` or of a step.
+def encode_error(errors: ErrorCodec, error: ApplicationError, mask: Callable[[str], str] = str) -> Raised:
+    """Encode the error of ``run`` or of a step; see `ErrorCodec.encode`.
 
     Raises:
         EncodeError: one of its attributes cannot be sent, or it is too large.
     """
     try:
-        raised = errors.encode(error)
+        raised = errors.encode(error, mask)
         check_size(b"".join([raised.text.encode(), raised.args, *raised.fields.values()]))
     except (EncodeError, UnicodeError) as problem:
         raise EncodeError(f"its {type(error).__name__} cannot be stored: {problem}") from problem

@@ -6,7 +6,7 @@ neither of them again, so it makes no spans.
 
 from __future__ import annotations
 
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from typing import Any
 
@@ -16,7 +16,12 @@ from casty_trio._base.refs.traced_message import TraceContext
 
 @contextmanager
 def step_span(
-    runtime: BaseRuntime, trace: TraceContext | None, step: str, workflow_id: str, attempt: int
+    runtime: BaseRuntime,
+    trace: TraceContext | None,
+    step: str,
+    workflow_id: str,
+    attempt: int,
+    mask: Callable[[BaseException], BaseException],
 ) -> Generator[None]:
     """Trace the block as the span of one step attempt. ``trace`` is the trace in which the workflow was started, if any."""
     tracer = runtime.tracer
@@ -28,5 +33,5 @@ def step_span(
         "casty_trio.node": runtime.node_id,
         "casty_trio.attempt": attempt,
     }
-    with tracer.continuing(trace), tracer.span(f"step {step}", **attributes):
+    with tracer.continuing(trace), tracer.span(f"step {step}", mask=mask, **attributes):
         yield

@@ -26,7 +26,7 @@ def record_end(state: WorkflowState, attempt: Attempt) -> None:
     if not attempt.is_admitted or isinstance(error, RetryAfter):
         state.history = state.history[:-1]
     elif error is not None:
-        state.history = with_error(state.history, error)
+        state.history = with_error(state.history, attempt.mask_error(error))
 
 
 def with_error(history: tuple[AttemptRecord, ...], error: BaseException) -> tuple[AttemptRecord, ...]:

@@ -12,13 +12,14 @@ from casty_trio._base.failures import describe_error, notify_failure_observers
 from casty_trio._base.logs import PrefixedLog, library_logger
 from casty_trio._base.refs.address import ActorAddress, quote_name
 from casty_trio._stores.runs.records import RunRow
+from casty_trio._wire.serialization.stored.secret_mask import SecretMask
 from casty_trio._wire.serialization.stored.state_codec import StateCodec
-from casty_trio._workflows.records import WorkflowState, count_by_class
+from casty_trio._workflows.records import RunStart, WorkflowState, count_by_class, decode_record
 from casty_trio._workflows.replay.execution import End, PauseReason
 from casty_trio._workflows.steps.attempts import Attempt
 from casty_trio._workflows.steps.sentry import SentryScope, new_sentry_scope
 from casty_trio._workflows.worker.tracebacks import StepError, without_callers
-from casty_trio.errors import CastyError, WorkflowPausedError
+from casty_trio.errors import CastyError, DecodeError, WorkflowPausedError
 
 _log = library_logger("actor")
 
@@ -46,6 +47,14 @@ class WorkflowFailureReporter:
         self._meter = meter
         self._codec = codec
 
+    @property
+    def secrets(self) -> SecretMask:
+        """The secrets that an error of ``run`` may repeat: those of its argument, and of the last step that has failed."""
+        encoded = [] if self.step_error is None else list(self.step_error.arguments.values())
+        with suppress(DecodeError):
+            encoded.append(decode_record(RunStart, self._row.start).argument)
+        return SecretMask(*encoded)
+
     def scope(self) -> AbstractContextManager[None]:
         """Return the block for the task of the run. In it, log lines become breadcrumbs of this workflow only."""
         return nullcontext() if self._sentry is None else self._sentry.use()
@@ -62,6 +71,7 @@ class WorkflowFailureReporter:
 
     def report_long_failure(self, attempt: Attempt, error: BaseException, seconds: float) -> None:
         text = f"the step {attempt.title} has been failing for {seconds / 60:.0f} minutes, and is still repeated"
+        error = attempt.mask_error(error)
         with self._reporting(text, error, attempt.sentry):
             if self._runtime.repeat_log.allows(f"failing workflows of {self._type_name}"):
                 self.log.error("%s: %s", text, describe_error(error), exc_info=without_callers(error))
@@ -71,7 +81,7 @@ class WorkflowFailureReporter:
             return  # `report_end` logs it
         if self._runtime.repeat_log.allows_failure(self.path, cast("Exception", error)):
             text = "attempt %d of the step %s has failed, and %s"
-            self.log.warning(text, attempt.attempt, attempt.title, then, exc_info=without_callers(error))
+            self.log.warning(text, attempt.attempt, attempt.title, then, exc_info=without_callers(attempt.mask_error(error)))
 
     def report_end(self, end: End, unread: list[bytes]) -> None:
         self._meter.count(end.status)
@@ -82,6 +92,7 @@ class WorkflowFailureReporter:
             return
         step = self.step_error
         error, sentry = (step.error, step.sentry) if step is not None and step.has_ended(self._row) else (end.error, None)
+        error = self.secrets.mask_error(error)
         with self._reporting(f"the workflow has failed: {end.reason}", error, sentry):
             self.log.error("failed after %.3f s: %s", seconds, end.reason, exc_info=without_callers(error))
 

@@ -6,6 +6,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
+from msgspec.structs import replace
+
+from casty_trio._durable.entities.messages import Raised
 from casty_trio._workflows.records import MAX_WARNINGS, Phase, RunOutcome, WorkflowState, encode_record, short_text
 from casty_trio._workflows.replay.execution import ENDED, End, PauseReason
 from casty_trio._workflows.worker.tracebacks import checksum_of, keep_traceback
@@ -86,13 +89,18 @@ def _set_status(transaction: WorkflowTransaction, has_work: bool) -> None:
 def _warn(transaction: WorkflowTransaction, warnings: dict[str, BaseException | None]) -> None:
     state = transaction.state
     for warning, error in warnings.items():
-        if (line := short_text(warning)) not in state.warnings:
+        secrets = transaction.reporter.secrets
+        if (line := short_text(secrets.mask_text(warning))) not in state.warnings:
             state.warnings = (*state.warnings, line)[-MAX_WARNINGS:]
-            transaction.defer(partial(transaction.reporter.log.warning, "%s", line, exc_info=error))
+            shown = None if error is None else secrets.mask_error(error)
+            transaction.defer(partial(transaction.reporter.log.warning, "%s", line, exc_info=shown))
 
 
 def _pause(transaction: WorkflowTransaction, pause: PauseReason) -> None:
     state = transaction.state
+    if pause.error is not None:
+        secrets = transaction.reporter.secrets
+        pause = pause._replace(reason=secrets.mask_text(pause.reason), error=secrets.mask_error(pause.error))
     state.phase = Phase.PAUSED
     state.pause = short_text(pause.reason)
     state.changed = transaction.now
@@ -120,6 +128,10 @@ def _end(transaction: WorkflowTransaction, end: End) -> None:
     """Store the outcome, which the store sends to the parent and the watchers. Unreceived messages become dead letters."""
     state = transaction.state
     commit = transaction.commit
+    if end.error is not None and isinstance(end.outcome, Raised):
+        secrets = transaction.reporter.secrets
+        outcome = replace(end.outcome, text=secrets.mask_text(end.outcome.text))
+        end = End(end.status, outcome, secrets.mask_text(end.reason), secrets.mask_error(end.error))
     commit.status = end.status
     commit.reason = short_text(end.reason)
     commit.outcome = encode_record(RunOutcome.of(end.outcome))

@@ -47,10 +47,11 @@ class StepRetries(NamedTuple):
             failure.due = self.now + max(MIN_DELAY, error.seconds)
             return None
         self.state.attempts += 1
-        keep_traceback(self.state, error)
+        shown = attempt.mask_error(error)
+        keep_traceback(self.state, shown)
         failure.attempts = attempt.attempt
         failure.since = failure.since or self.now
-        cause = self.state.last_failure = short_text(describe_error(error))
+        cause = self.state.last_failure = short_text(describe_error(shown))
         is_final = failed.is_mistake or any(isinstance(each, NonRetryableError) for each in leaf_errors(error))
         if not is_final and attempt.attempt < policy.attempts:
             failure.due = self.now + max(MIN_DELAY, policy.backoff.delay(attempt.attempt, rng))
@@ -60,8 +61,8 @@ class StepRetries(NamedTuple):
             return StepFailedError(attempt.title, attempt.attempt, cause, type(error).__name__)
         else:
             last = f"attempt {attempt.attempt} of the step {attempt.title} has failed, and was the last one: {cause}"
-            reason = error_message(error) if failed.is_mistake else f"{last.removesuffix('.')}. {STEP_REMEDY}"
-            self._pause(failure, attempt.title, PauseReason(reason, error), attempt.sentry)
+            reason = error_message(shown) if failed.is_mistake else f"{last.removesuffix('.')}. {STEP_REMEDY}"
+            self._pause(failure, attempt.title, PauseReason(reason, shown), attempt.sentry)
         return None
 
     def on_interruption(self, number: int, name: str) -> None:

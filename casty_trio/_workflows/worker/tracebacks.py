@@ -25,11 +25,12 @@ CALLERS: Final = ("casty_trio.", "anyio.", "trio.", "outcome.", "contextlib")
 
 
 class StepError(NamedTuple):
-    """The exception that has ended a step, the error that ``run`` has got for it, and the scope of its attempt."""
+    """The exception that has ended a step, the error that ``run`` has got for it, and its attempt's scope and arguments."""
 
     error: BaseException
     stored: Raised
     sentry: SentryScope | None
+    arguments: dict[str, bytes]
 
     def has_ended(self, row: RunRow) -> bool:
         """Whether the workflow has failed with this error."""

@@ -353,9 +353,9 @@ class WorkflowTransaction:
 
     def _end_step(self, attempt: Attempt, outcome: Returned | Raised, error: BaseException | None) -> None:
         if error is not None and isinstance(outcome, Raised):
-            keep_traceback(self.state, error)
+            keep_traceback(self.state, attempt.mask_error(error))
             self.state.traced_error = checksum_of(outcome)
-            self.reporter.step_error = StepError(error, outcome, attempt.sentry)
+            self.reporter.step_error = StepError(error, outcome, attempt.sentry, attempt.work.arguments)
         self.end_operation(attempt.number, outcome, attempt.attempt)
 
     def _retries(self) -> StepRetries:

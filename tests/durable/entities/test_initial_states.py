@@ -73,8 +73,7 @@ def login_class(state: Any) -> Any:
             return token
 
         async def deny(self, shows_token: bool) -> None:
-            token = self.state.token
-            raise DeniedError(token if shows_token else "no")
+            raise DeniedError(self.state.token.hex if shows_token else "no")
 
         async def close(self) -> None:
             self.ctx.delete()
@@ -137,10 +136,10 @@ async def test_generated_value_in_an_application_error_survives_a_restart() -> N
     store, login = MemoryStore(), login_class(WithDataclass)
     with pytest.raises(DeniedError) as denied:
         await call(store, login, "deny", True)
-    assert denied.value.args == (await call(store, login, "token"),)
+    assert denied.value.args == ((await call(store, login, "token")).hex,)
 
 
-async def test_refusal_that_shows_no_generated_value_creates_no_entity() -> None:
+async def test_refusal_that_does_not_use_the_state_creates_no_entity() -> None:
     store = MemoryStore()
     with pytest.raises(DeniedError):
         await call(store, login_class(WithDataclass), "deny", False)

@@ -57,7 +57,7 @@ class DurableState:
     Attributes:
         value: the state after the last message.
         is_stored: whether the store has a state, or gets one with the next commit. Otherwise, it is the initial state.
-        generated: the values in the state that default factories have generated, and that are not stored yet.
+        has_generated_values: whether default factories have generated values in the state that are not stored yet.
     """
 
     def __init__(
@@ -66,7 +66,7 @@ class DurableState:
         codec.declare(*behavior.stored_types())
         self.value: Any = None
         self.is_stored: bool = False
-        self.generated: list[object] = []
+        self.has_generated_values: bool = False
         self._path = path
         self._behavior = behavior
         self._accepted: set[type] = set()  # see `_is_accepted`
@@ -95,7 +95,7 @@ class DurableState:
         """
         self._keep(stored, revision)
         self.is_stored = stored is not None
-        self.generated = []
+        self.has_generated_values = False
         self._unknown = None
         self.value = self._create(stored)
         if self.is_event_sourced:
@@ -106,7 +106,7 @@ class DurableState:
             self._unknown = find_unknown_fields(self._codec, stored, self._behavior.movable_type())
         if stored is None or encoded not in (stored, None):
             self._encoded, self.value = self._codec.encode_with_copy(self.value)
-            self.generated = generated_values(self.value, self._create(stored), stored)
+            self.has_generated_values = bool(generated_values(self.value, self._create(stored), stored))
 
     def _create(self, stored: bytes | None) -> object:
         """Decode a state, or create the initial one."""
@@ -201,7 +201,7 @@ class DurableState:
         if outcome.state_revision != UNCHANGED:
             self._keep(new_state.encoded, outcome.revision)
             self.is_stored = True
-            self.generated = []
+            self.has_generated_values = False
             if self._unknown is not None and outcome.state is not None:  # their objects may have moved
                 self._unknown = find_unknown_fields(self._codec, outcome.state)
         elif outcome.events:

@@ -25,7 +25,7 @@ from casty_trio._actors.runtime import ActorRuntime
 from casty_trio._base.errors import HandlerTimeoutError, UnknownTypeNameError
 from casty_trio._base.event_loop import WrappedCoroutine, new_isolated_task
 from casty_trio._base.failure_guards import replace_exit
-from casty_trio._base.failures import describe_error, error_message, escaped
+from casty_trio._base.failures import describe_error, escaped
 from casty_trio._base.held_calls import HeldMethodCalls, method_calls, start_holding, stop_holding
 from casty_trio._base.interfaces.context import ActorContext, Behavior
 from casty_trio._base.restart_strategies import Directive, OneForOneStrategy
@@ -33,7 +33,7 @@ from casty_trio._durable.engine.transactions.outcome import Outcome
 from casty_trio._durable.engine.transactions.runner import DurableMethods, Runner
 from casty_trio._durable.engine.transactions.state import DELETED_STATE, NewState
 from casty_trio._durable.engine.transactions.transaction import ActorStorage, Transaction
-from casty_trio._durable.entities.application_errors import application_error_in, fields_of
+from casty_trio._durable.entities.application_errors import application_error_in
 from casty_trio._durable.entities.context import EntityContext
 from casty_trio._durable.entities.entity_type import EntityType, Method, may_suspend
 from casty_trio._durable.entities.gateway import EntityGateway
@@ -309,7 +309,7 @@ class MethodRunner(Runner):
         new_state = state.encode(run.state, may_keep=may_keep)
         is_created = run.has_assigned_state and not state.is_stored and run.state is not None
         has_changed = bool(run.events) or is_created or state.differs(new_state.encoded)
-        if has_changed or (state.generated and run.has_used_state):
+        if has_changed or (state.has_generated_values and run.has_used_state):
             self._store_state(transaction, new_state, run.events)
         else:
             transaction.continue_with(new_state)
@@ -356,7 +356,7 @@ class MethodRunner(Runner):
         if not call.has_caller:
             outcome.refusal = f"its method has raised {describe_error(error)}"
             return outcome
-        if state.generated and _mentions(error, state.generated):
+        if state.has_generated_values and run.has_used_state:  # the error may show them in any form (E6)
             self._store_state(transaction, NewState(state.value, state.encoded()), [])
         has_effect = run.nested.has_effects and invocation.has_key
         self._reply(transaction, call, replace(self._gateway.errors.encode(error), has_effect=has_effect))
@@ -449,12 +449,6 @@ def _encode_result(method: Method, result: object) -> bytes:
         return method.result.encode(result, check=True)
     except EncodeError as error:
         raise EncodeError(f"the result of {method.title} does not fit its annotation: {error}") from error
-
-
-def _mentions(error: ApplicationError, values: list[object]) -> bool:
-    """Whether the `str` or `repr` of one of the values occurs in the message, arguments or attributes of an error."""
-    shown = f"{error_message(error)} {error.args!r} {fields_of(error)!r}"
-    return any(str(value) in shown or repr(value) in shown for value in values)
 
 
 def _timeout_error(title: str, timeout: float, place: str, raised: BaseException | None) -> HandlerTimeoutError:

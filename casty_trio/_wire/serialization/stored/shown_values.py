@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
 from contextlib import suppress
 from typing import Final, cast
 from zoneinfo import ZoneInfo
@@ -17,33 +16,15 @@ from casty_trio._wire.serialization.types.secret_values import ENCODED_KEY, MASK
 from casty_trio._wire.serialization.zoned_times import unpack_time
 from casty_trio.errors import DecodeError
 
-_DAMAGED: Final = (DecodeError, TypeError, *MALFORMED)
+DAMAGED: Final = (DecodeError, TypeError, *MALFORMED)
 
 
 def shown_value(encoded: bytes, max_bytes: int) -> object:
     """Return a value as JSON data. A larger or damaged one is replaced by a string with its size."""
     if len(encoded) <= max_bytes:
-        with suppress(*_DAMAGED):
+        with suppress(*DAMAGED):
             return masked_json(decode_untyped(encoded))
     return f"({len(encoded)} bytes)"
-
-
-def without_secrets(text: str, encoded: bytes) -> str:
-    """Mask the secret strings of an encoded value wherever ``text``, such as an error message, repeats them."""
-    if text and ENCODED_KEY in encoded:
-        with suppress(*_DAMAGED):
-            for secret in sorted(filter(None, _secrets_in(decode_untyped(encoded))), key=len, reverse=True):
-                text = text.replace(secret, MASK)
-    return text
-
-
-def _secrets_in(value: object) -> Iterator[str]:
-    if type(value) is dict:
-        for name, part in cast("dict[object, object]", value).items():
-            yield from [part] if name == SECRET_KEY and isinstance(part, str) else _secrets_in(part)
-    elif type(value) is list:
-        for part in cast("list[object]", value):
-            yield from _secrets_in(part)
 
 
 def _show_extension(code: int, payload: memoryview) -> str:
