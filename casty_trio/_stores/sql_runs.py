@@ -35,6 +35,7 @@ from casty_trio._stores.runs.tables import (
     HAS_TIMER,
     IN_FIFO,
     IN_LINE,
+    IS_FLOODED,
     IS_QUEUED,
     IS_TROUBLED,
     LIMITS,
@@ -80,7 +81,7 @@ FITTING_BODY: Final = """CASE WHEN m.action = 'cancel' {also}
 
 FITTING_EVENT: Final = EVENT_COLUMNS.format(body=FITTING_BODY.format(also=""))
 
-# `MAX_UNREAD_BYTES` limits the messages of a run that is read alone.
+# A run that is read alone has its new messages whole, because `info` counts them by their classes.
 SHOWN_EVENT: Final = EVENT_COLUMNS.format(
     body=FITTING_BODY.format(also=f"OR (m.action = 'send' AND for_values = {NO_LIMIT})")
 )
@@ -350,6 +351,7 @@ class SqlRuns(RunStore):
             "started < ?": query.until,
             f"{IS_TROUBLED} AND failing_since <= {self._NOW} - ?": query.failing_for,
             f"{IS_TROUBLED} AND is_hung = ?": query.is_hung or None,
+            f"{IS_FLOODED} AND ?": query.is_flooded or None,
             "id > ?": query.after,
             "number < ?": query.before if query.before and query.after is None else None,
         }
@@ -368,7 +370,8 @@ class SqlRuns(RunStore):
         # Most runs are completed. If another filter passes over many of them, reading them type by type is much slower.
         has_unindexed_filter = query.queue or query.since or query.until
         by_status = query.statuses and not ("completed" in query.statuses and has_unindexed_filter)
-        if query.key or query.is_hung or query.failing_for is not None or not (query.kind or by_status or has_id):
+        has_problem = query.is_hung or query.is_flooded or query.failing_for is not None
+        if query.key or has_problem or not (query.kind or by_status or has_id):
             order = "key DESC, number DESC" if query.key else "number DESC"
             # Without CASE, PostgreSQL would expect so few matches that it reads and sorts all runs of a key.
             newest = f"{matches} AND CASE WHEN ? IN ('', kind) THEN {has_status} END ORDER BY {order} LIMIT ?"

@@ -42,6 +42,7 @@ from casty_trio._workflows.loop.cancellation import wait_for_all
 from casty_trio._workflows.loop.saga import Saga
 from casty_trio._workflows.loop.timers import wait_until
 from casty_trio._workflows.loop.workflow_loop import CancelledError, LoopMistake, running_workflow_loop
+from casty_trio._workflows.records import MessageFilter
 from casty_trio._workflows.replay.execution import Execution, Request
 from casty_trio._workflows.replay.matching import Arguments
 from casty_trio._workflows.steps.attempts import StepWork, current_step
@@ -551,7 +552,7 @@ class WorkflowContext:
                 return True  # so the workflow pauses with the reason, and does not wait for ever
             return all(getattr(message, attribute, _REQUIRED) == value for attribute, value in wanted.items())
 
-        request = Request("receive", name, arguments, fits)
+        request = Request("receive", name, arguments, MessageFilter(selects, fits))
         wait = partial(self._execution.perform, request, f"the message of {name}", decode, deadline)
         return self._calls.expect_await("self.ctx.receive", wait)
 

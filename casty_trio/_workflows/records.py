@@ -7,7 +7,7 @@ opened in response. An operation is open until a later entry has its number.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from datetime import UTC, datetime
 from enum import Enum
@@ -30,7 +30,7 @@ from casty_trio._workflows.loop.timers import length_of
 from casty_trio.errors import AwaitedWorkflowCancelledError, DecodeError
 
 MAX_BYTES: Final = 2 * 1024 * 1024
-"""The maximum size of one value in the journal, and of a workflow's whole inbox: half the default limit for a message."""
+"""The maximum size of one value in the journal: half the default limit for a message."""
 
 MAX_CHARACTERS: Final = 2_000
 """The maximum length of a stored error message, or of the reason for a pause."""
@@ -206,16 +206,11 @@ class OpenOperation(msgspec.Struct, frozen=True, omit_defaults=True):
     limit: str = ""
 
 
-class Message(msgspec.Struct, frozen=True, array_like=True):
-    """A message that waits for ``receive``.
+class MessageFilter(msgspec.Struct, frozen=True):
+    """The conditions of a ``receive``. ``selects`` checks the wire name of a class, and ``fits`` a whole message."""
 
-    Attributes:
-        after: the time of its arrival, if the workflow was paused and had an overdue timer; otherwise 0. Timers that were
-            due before it fire before the message is received.
-    """
-
-    encoded: bytes
-    after: float = 0.0
+    selects: Callable[[str], bool | None]
+    fits: Callable[[bytes], bool]
 
 
 class Parent(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -285,7 +280,10 @@ class WorkflowState(msgspec.Struct, omit_defaults=True):
         single_attempts: the steps with ``attempts=1`` that may be running.
         unstarted: the open steps with ``shield=True`` that had certainly never run when the workflow was released.
         set_aside: whether the message of a call is set aside.
-        inbox: the messages that were not received yet.
+        unread: the number of messages in its inbox, by their class; ``unread_bytes`` is their size.
+        returned: those of them that a forced resume has put back, by negative numbers.
+        late_from: the number of the first message that has arrived while a timer was overdue, as in a pause; 0 for none.
+            From it on, a message is received only after the timers that were due before it.
         cancels: 1 after ``cancel`` was called.
         tried_by: the uids of the nodes on which it has paused since its last progress.
         warnings: the newest `MAX_WARNINGS` different warnings.
@@ -307,7 +305,10 @@ class WorkflowState(msgspec.Struct, omit_defaults=True):
     single_attempts: list[int] = []
     unstarted: list[int] = []
     set_aside: bool = False
-    inbox: list[Message] = []
+    unread: dict[str, int] = {}
+    unread_bytes: int = 0
+    returned: dict[int, bytes] = {}
+    late_from: int = 0
     cancels: int = 0
     tried_by: tuple[int, ...] = ()
     warnings: tuple[str, ...] = ()
@@ -349,8 +350,12 @@ def decode_outcome(type_name: str, encoded: bytes | None) -> Returned | Raised:
     return outcome.result or outcome.error or cancelled(f"{type_name} was cancelled {how}")
 
 
+def class_of(message: bytes) -> str:
+    return stored_name(message).rpartition(":")[2]
+
+
 def count_by_class(messages: Iterable[bytes]) -> dict[str, int]:
-    return dict(Counter(stored_name(each).rpartition(":")[2] for each in messages))
+    return dict(Counter(map(class_of, messages)))
 
 
 async def workers_for(runs: RunStore, rows: Iterable[RunRow]) -> list[WorkerRow]:
@@ -397,7 +402,7 @@ def info_of(row: RunRow, now: float, workers: Iterable[WorkerRow]) -> WorkflowIn
     is_cancelling = row.status in UNFINISHED and (state.cancels > 0 or any(each.action == "cancel" for each in row.events))
     if is_cancelling:
         waits_for = _needs_of_cancellation(row, state) + waits_for
-    unread = [each.encoded for each in state.inbox] + [each.body for each in row.events if each.action == "send"]
+    unread = Counter(state.unread) + Counter(class_of(each.body) for each in row.events if each.action == "send")
     secrets = SecretMask(start.argument)
     return WorkflowInfo(
         row.status,
@@ -408,7 +413,7 @@ def info_of(row: RunRow, now: float, workers: Iterable[WorkerRow]) -> WorkflowIn
         None if start.parent is None else f"{start.parent.type_name}/{start.parent.workflow_id}",
         state.usage,
         state.warnings,
-        count_by_class(unread),
+        dict(unread),
         type=row.kind,
         id=row.id,
         queue=row.queue,

@@ -203,8 +203,8 @@ class Outbox:
     def send(self, session: object, cls: WorkflowOrJob[Any, Any], id: str, message: object, /) -> Coroutine[Any, Any, None]:
         """Send a message to a workflow if the transaction commits. Await it. It raises the errors of `start`.
 
-        If the workflow does not exist or its inbox is full, the message is set aside. A message for a workflow that has
-        ended is a dead letter.
+        If the workflow does not exist, the message is set aside. A message for a workflow that has ended is a dead letter.
+        The limit of the inbox does not apply.
 
         Examples:
             >>> await outbox.send(session, Checkout, order.id, Approval(by="ann"))

@@ -327,7 +327,25 @@ MUTANTS = [
         "F4",
         "a message that was received stays in the inbox",
         "workflows/test_waiting.py::test_messages_are_received_once_and_in_order",
-        ("WorkflowTransaction._receive", "inbox.pop(index)", "inbox[index]"),
+        ("WorkflowTransaction._receive", "self.run.inbox.remove(message)", "pass"),
+    ),
+    _mutant(
+        "F4-emptied",
+        "a timeout of zero overtakes a stored message",
+        "workflows/test_inbox.py::test_run_that_empties_its_inbox_loses_no_message",
+        ("WorkflowTransaction.fire_timers", "execution.loop.timers.is_polling", "False"),
+    ),
+    _mutant(
+        "F4-committed",
+        "a full inbox refuses committed messages",
+        "workflows/test_inbox.py::test_committed_messages_enter_a_full_inbox_in_their_order",
+        ("RunChanges._change", "not command.position", "True"),
+    ),
+    _mutant(
+        "F7-result",
+        "result() raises before the other nodes have tried",
+        "workflows/worker/test_paused_results.py::test_result_waits_for_the_nodes_that_have_not_tried",
+        ("StoredRuns._expects_try", "each.uid not in row.tried_by", "False"),
     ),
     _mutant(
         "F13-start",

@@ -15,7 +15,7 @@ from casty_trio import Entity, Workflow
 from casty_trio._node.monitoring.stored_values import message_detail
 from casty_trio._stores.records import StateClaim, StateCommit, StoredMessage
 from casty_trio._stores.runs.outbox import stored_command
-from casty_trio._stores.runs.records import MAX_UNREAD_BYTES, RunCommand, RunQuery
+from casty_trio._stores.runs.records import RunCommand, RunQuery
 from casty_trio._stores.state_store import StateStore
 from casty_trio._workflows import outbox_delivery
 from casty_trio.sql import Outbox
@@ -94,15 +94,13 @@ async def test_undeliverable_commands_are_set_aside_and_hold_up_no_other(store: 
     with session(database) as connection:
         connection.execute("CREATE UNIQUE INDEX refusal ON casty_run (kind)")
     damaged = replace(start("damaged"), message=b"\xc1")
-    too_large = send("1", bytes(MAX_UNREAD_BYTES + 1))
-    await store.post([start("1"), damaged, start("refused"), send("unknown", b""), too_large, send("1", b"last")])
+    await store.post([start("1"), damaged, start("refused"), send("unknown", b""), send("1", b"last")])
     await deliver(store)
     assert await mail_of(store, "1") == [b"last"]
     assert {each.entity_id: each.error.partition(":")[0] for each in await store.set_aside(0, 10)} == {
         "damaged": "its bytes are damaged",
         "refused": "the store refuses it",
         "unknown": "UnknownWorkflowError",
-        "1": "WorkflowInboxFullError",
     }
 
 

@@ -192,7 +192,8 @@ class WorkflowHandle(ABC, Generic[A, R]):
         Raises:
             ApplicationError: the error of ``run``, which may be a `StepFailedError`.
             AwaitedWorkflowCancelledError: the workflow was cancelled.
-            WorkflowPausedError: the workflow is paused. Another workflow's ``run`` continues to wait instead.
+            WorkflowPausedError: the workflow is paused. After a bug, the other nodes first get up to 15 seconds each to try
+                their code. Another workflow's ``run`` continues to wait instead.
 
         Examples:
             >>> with anyio.fail_after(30):

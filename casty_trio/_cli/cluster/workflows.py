@@ -22,7 +22,7 @@ from casty_trio._node.monitoring.formatting import count
 from casty_trio._node.monitoring.inspector_results import Workflows
 from casty_trio._node.monitoring.requests import MAX_ROWS
 from casty_trio._node.monitoring.stored_workflows import COUNTED_STATUSES, total_of
-from casty_trio._node.monitoring.workflow_filters import StepProblem, WorkflowFilters, parse_filters
+from casty_trio._node.monitoring.workflow_filters import WorkflowFilters, WorkflowProblem, parse_filters
 from casty_trio._workflows.handles.bulk_actions import WorkflowAction, affected_statuses
 from casty_trio.errors import SettingsError, StoreUnavailableError
 
@@ -57,8 +57,8 @@ def add_workflow_commands(add_command: Callable[..., argparse.ArgumentParser]) -
 def _add_filters(parser: argparse.ArgumentParser) -> None:
     group = parser.add_argument_group("filters")
     group.add_argument("--status", choices=get_args(WorkflowStatus))
-    problem = "a step has been failing for ten minutes, or its thread has outlived its time limit"
-    group.add_argument("--problem", choices=get_args(StepProblem), help=problem)
+    problem = "a step has been failing for ten minutes, its thread has outlived its time limit, or the inbox is full"
+    group.add_argument("--problem", choices=get_args(WorkflowProblem), help=problem)
     group.add_argument("--queue", type=_not_empty, metavar="NAME")
     group.add_argument("--queue-key", type=_not_empty, metavar="KEY", help="the key= of the start, such as a customer")
     group.add_argument("--prefix", type=_not_empty, metavar="ID", help="the id, or its start")

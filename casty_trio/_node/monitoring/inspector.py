@@ -160,7 +160,7 @@ class Inspector:
         | ``status``, ``queue``, ``key`` | with this value |
         | ``prefix`` | whose id is this string, or starts with it |
         | ``since``, ``until`` | that were started from this `datetime` on, or before it; it needs a time zone |
-        | ``problem`` | with a step that has been ``"failing"`` for ten minutes, or whose thread is ``"hung"`` |
+        | ``problem`` | with a step ``"failing"`` for ten minutes, a ``"hung"`` thread, or a ``"flooded"`` inbox |
 
         Parameters:
             type: the name of their type; empty for all types.

@@ -213,6 +213,8 @@ def _of_workflows(reports: list[NodeReport]) -> Iterator[Problem]:
         yield Problem("failing", name, "", f"{text} whose step has been failing for over {duration_text(FAILING_AFTER)}")
     for name, text in highest(((name, each.hung) for name, each in types), "workflow"):
         yield Problem("hung", name, "", f"{text} whose thread has outlived its time limit. A restart of its node ends it")
+    for name, text in highest(((name, each.flooded) for name, each in types), "workflow"):
+        yield Problem("flooded", name, "", f"{text} whose inbox is full. Let run receive the messages", is_severe=False)
 
 
 def _of_schedules(reports: list[NodeReport]) -> Iterator[Problem]:

@@ -41,6 +41,7 @@ class JobCounts(msgspec.Struct, frozen=True):
     paused: dict[str, int] = {}
     failing: dict[str, int] = {}
     hung: dict[str, int] = {}
+    flooded: dict[str, int] = {}
     unserved: dict[str, int] = {}
     blocked_schedules: dict[str, str] = {}
 
@@ -75,6 +76,7 @@ class StoredJobs:
                 RunQuery(statuses=("queued", "running"), failing_for=FAILING_AFTER), unfinished
             ),
             hung=await self._count_by_type(RunQuery(statuses=UNFINISHED, is_hung=True), unfinished),
+            flooded=await self._count_by_type(RunQuery(statuses=UNFINISHED, is_flooded=True), unfinished),
             unserved={kind: min(unfinished[kind], MAX_ROWS) for kind in sorted(unfinished.keys() - served)[:MAX_QUEUES]},
             blocked_schedules={
                 name: each for name, each in children.by_schedule.items() if await self._skips_overlaps(name)

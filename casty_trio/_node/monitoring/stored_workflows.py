@@ -146,7 +146,9 @@ class StoredWorkflows:
         summary = _summary(row, now, workers)
         if isinstance(outcome, Raised) and not summary.reason:
             summary = replace(summary, reason=mask(outcome.text))
-        inbox = [each.encoded for each in state.inbox] + [each.body for each in row.events if each.action == "send"]
+        events = await self._runs.events(row.number, 0, MAX_OPEN)
+        inbox = [body for _, body in sorted(state.returned.items())]
+        inbox += [each.body for each in events if each.action == "send"]
         info = info_of(row, now, workers)
         return WorkflowDetail(
             summary,
@@ -181,7 +183,8 @@ def is_selected(request: ControlPage, run: FoundRun) -> bool:
         return False
     if request.as_of is None:
         return True
-    if request.bulk.action == "cancel" and not (query.statuses or query.failing_for or query.is_hung or request.reason):
+    has_problem = query.failing_for or query.is_hung or query.is_flooded
+    if request.bulk.action == "cancel" and not (query.statuses or has_problem or request.reason):
         return run.started <= request.as_of  # it has been unfinished ever since
     return run.changed is not None and run.changed <= request.as_of
 

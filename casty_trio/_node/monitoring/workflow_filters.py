@@ -16,14 +16,14 @@ from casty_trio._workflows.handles import search
 from casty_trio._workflows.records import FAILING_AFTER
 from casty_trio.errors import SettingsError, UsageError
 
-StepProblem: TypeAlias = Literal["failing", "hung"]
+WorkflowProblem: TypeAlias = Literal["failing", "hung", "flooded"]
 
 
 class WorkflowFilters(TypedDict, total=False):
     """The keywords that `Inspector.workflows` describes."""
 
     status: WorkflowStatus
-    problem: StepProblem
+    problem: WorkflowProblem
     queue: str
     key: str
     prefix: str
@@ -36,7 +36,7 @@ def query_of(type_name: str, filters: WorkflowFilters) -> RunQuery:
     for name in filters:  # an action must not get wider through a typing error
         check_choice("the name of a filter", name, tuple(WorkflowFilters.__annotations__))
     given: dict[str, object] = dict(filters)
-    for name, choices in (("status", get_args(WorkflowStatus)), ("problem", get_args(StepProblem))):
+    for name, choices in (("status", get_args(WorkflowStatus)), ("problem", get_args(WorkflowProblem))):
         if name in given:
             check_choice(name, given[name], choices)
     problem = given.pop("problem", None)
@@ -45,7 +45,13 @@ def query_of(type_name: str, filters: WorkflowFilters) -> RunQuery:
     except UsageError as error:
         raise SettingsError(str(error)) from error
     failing_for = FAILING_AFTER if problem == "failing" else None
-    return replace(query, kind=checked_string("type", type_name), failing_for=failing_for, is_hung=problem == "hung")
+    return replace(
+        query,
+        kind=checked_string("type", type_name),
+        failing_for=failing_for,
+        is_hung=problem == "hung",
+        is_flooded=problem == "flooded",
+    )
 
 
 def parse_filters(strings: Mapping[str, str | None]) -> WorkflowFilters:

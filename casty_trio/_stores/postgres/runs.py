@@ -271,7 +271,7 @@ class PostgresRuns(SqlRuns):
         stays = commit.keeps_place and not (commit.releases or commit.moves_to) and commit.outcome is None
         has_trouble = commit.reason or commit.is_hung or commit.tried_by or commit.failing_since is not None
         only_appends = commit.entries and commit.state is not None and not (commit.commands or commit.messages)
-        if not (stays and only_appends and commit.status == "running") or has_trouble:
+        if not (stays and only_appends and commit.status == "running") or has_trouble or commit.removed_messages:
             return []
         values = commit.token, commit.state, len(commit.entries), commit.is_busy, commit.unread, commit.unread_bytes
         claim = commit.number, uid, commit.last_commit

@@ -16,7 +16,6 @@ COMMAND: Final = "casty_trio.RunCommand"
 UNDELIVERABLE: Final[dict[Verdict, str]] = {
     "unknown": "UnknownWorkflowError: there is no such workflow",
     "child": "InvalidCallError: a child cannot be retried",
-    "full": "WorkflowInboxFullError: the workflow has not received its messages",
 }
 """The verdicts after which a command from the outbox is set aside, unless it is a reply, and the stored reasons."""
 

@@ -36,7 +36,7 @@ class SqliteRuns(SqlRuns):
     _RUNS_BY_KEY = """
         (SELECT key AS n, json_extract(value, '$[0]') AS kind, json_extract(value, '$[1]') AS id FROM json_each(?)) AS w
         LEFT JOIN casty_run r ON r.kind = w.kind AND r.id = w.id"""
-    _JOIN_EVENTS = "LEFT JOIN casty_run_event m ON m.run = r.number"
+    _JOIN_EVENTS = "LEFT JOIN casty_run_event m ON m.run = r.number AND m.position > r.events_seen"
     _JOIN_EACH = "CROSS JOIN casty_run AS found ON found.number IN ({})"
     _LOCK_QUEUE = ""
 

@@ -133,7 +133,7 @@ def _check_change(change: QueueChange) -> None:
 
 def _check_query(query: RunQuery) -> None:
     _check_strings([query.kind, query.queue, query.key, query.id, query.prefix, query.after or ""])
-    is_internal = query.limit != RunQuery().limit or query.is_hung or query.failing_for is not None
+    is_internal = query.limit != RunQuery().limit or query.is_hung or query.is_flooded or query.failing_for is not None
     if is_internal or not (0 <= query.before < 2**63 and math.isfinite((query.since or 0) + (query.until or 0))):
         raise RequestRefusedError("a client searches workflows only by the filters of find")
 

@@ -51,6 +51,9 @@ REACTION_TIME: Final = 1.0
 UNSERVED_TIME: Final = 5.0
 """Seconds after its start from which an awaited run without a worker is logged. Nodes may still be starting before."""
 
+MAX_TRY_DELAY: Final = 15.0
+"""Seconds after the last try of a paused run for which ``result`` expects another one. Workers search each ten seconds."""
+
 FIRST_DELAY: Final = 0.002
 """Seconds until a run is read again while a command is on its way. Each further delay is twice as long."""
 
@@ -69,10 +72,18 @@ class RunConnection(Protocol):
 
 
 class _Waiter(msgspec.Struct, eq=False):
-    """A call of ``result``. ``ended`` is the row with which this node has ended a run of its workflow."""
+    """A call of ``result``.
+
+    Attributes:
+        ended: the row with which this node has ended a run of its workflow.
+        last_try: the `RunRow.tried_by` and the `RunRow.entries` of the last pause that it has seen.
+        tried_at: the time of that pause.
+    """
 
     woken: anyio.Event
     ended: RunRow | None = None
+    last_try: tuple[tuple[int, ...], int] | None = None
+    tried_at: float = 0.0
 
 
 class StoredRuns:
@@ -213,7 +224,9 @@ class StoredRuns:
             self._awaited_kinds.add(key[0])
             self._send_hint(Hint(awaited=[key[0]]))
         try:
-            while (row := (await self._look_up(key)).row) is not None and _is_under_way(row):
+            while (row := (await self._look_up(key)).row) is not None:
+                if not (_is_under_way(row) or (row.tried_by and await self._expects_try(row, waiter))):
+                    break
                 number = row.number
                 del row  # its argument may be large
                 await waiter.woken.wait()
@@ -225,6 +238,16 @@ class StoredRuns:
             del waiters[waiter]
             if not waiters:
                 del self._waiters[key]
+
+    async def _expects_try(self, row: RunRow, waiter: _Waiter) -> bool:
+        """Whether another process, which may have newer code, is about to try a paused run (F7)."""
+        if waiter.last_try != (row.tried_by, row.entries):  # a message changes the row, too, but is no try
+            waiter.last_try = row.tried_by, row.entries
+            waiter.tried_at = row.changed
+        if await self._call(lambda store: store.runs.current_time()) >= waiter.tried_at + MAX_TRY_DELAY:
+            return False
+        workers = await self._call(lambda store: store.runs.workers())
+        return any(row.kind in each.kinds and not each.is_stopping and each.uid not in row.tried_by for each in workers)
 
     async def _poll(self) -> None:
         while True:

@@ -94,6 +94,11 @@ class LoopTimers:
             heapq.heappop(self._times)
         return self._times[0] if self._times else math.inf
 
+    @property
+    def is_polling(self) -> bool:
+        """Whether the next timer is a timeout of zero seconds."""
+        return any(each.is_timeout and each.time == each.start for each in self._by_time.get(self.earliest, ()))
+
     def at(self, time: float) -> list[Handle]:
         return list(self._by_time.get(time, ()))
 

@@ -18,7 +18,6 @@ from casty_trio._workflows.commands import error_of, unknown_workflow
 from casty_trio._workflows.journal import call_prefix
 from casty_trio._workflows.records import (
     JournalEntry,
-    Message,
     Operation,
     Order,
     Phase,
@@ -59,9 +58,9 @@ class RunInputs:
         """Let ``run`` respond to its inputs. Returns the outcome if the workflow ends without ``run``."""
         row = transaction.row
         if row.state is None and any(each.action == "cancel" for each in events):
-            return self._end_now(transaction, events, End("cancelled", decode_outcome(row.kind, None)))
+            return await self._end_now(transaction, events, End("cancelled", decode_outcome(row.kind, None)))
         if is_cancelled_by_force(events):
-            return self._end_now(transaction, events, forced_end(row.kind))
+            return await self._end_now(transaction, events, forced_end(row.kind))
         transaction.is_cancel_pending = not transaction.state.cancels and any(each.action == "cancel" for each in events)
         await self._load(transaction, events)
         transaction.has_more_events = True
@@ -113,11 +112,14 @@ class RunInputs:
                 transaction, force=order.force and is_paused, accept_stored=order.accept_stored and is_paused
             )
 
-    def _end_now(self, transaction: WorkflowTransaction, events: list[RunEvent], end: End) -> End:
+    async def _end_now(self, transaction: WorkflowTransaction, events: list[RunEvent], end: End) -> End:
+        await self._loader.read_inbox(transaction.run.inbox)
         transaction.run.close()
         transaction.take_results()
         transaction.messenger.cancel_children(transaction.run.journal, force=True)
-        transaction.state.inbox += [Message(each.body) for each in events if each.action == "send"]
+        for each in events:
+            if each.action == "send":
+                transaction.add_message(each)
         transaction.state.cancels = 1
         return end
 
@@ -126,7 +128,7 @@ class RunInputs:
     async def _deliver(self, transaction: WorkflowTransaction, event: RunEvent) -> None:
         state = transaction.state
         if event.action == "send":
-            transaction.add_message(event.body, event.at)
+            transaction.add_message(event)
         elif event.action == "reply":
             await self._reply(transaction, event)
         elif event.action == "resume":

@@ -12,12 +12,13 @@ from typing import Final
 from anyio.lowlevel import checkpoint
 
 from casty_trio._durable.engine.store_calls import BATCH, StoreCalls
-from casty_trio._stores.runs.records import RunCommit, RunRow
+from casty_trio._stores.runs.records import RunCommit, RunEvent, RunRow
 from casty_trio._workflows.journal import Journal
 from casty_trio._workflows.records import JournalEntry, Phase, RunStart, WorkflowState, decode_record
 from casty_trio._workflows.replay.execution import Execution
 from casty_trio._workflows.steps.attempts import StepAttempts
 from casty_trio._workflows.worker.failure_reports import WorkflowFailureReporter
+from casty_trio._workflows.worker.inbox import Inbox
 from casty_trio._workflows.worker.served_type import ServedType
 from casty_trio._workflows.worker.transaction import LoadedRun, RunParts, WorkflowTransaction
 from casty_trio.errors import DecodeError
@@ -62,7 +63,7 @@ class RunLoader:
             self.state = WorkflowState() if row.state is None else decode_record(WorkflowState, row.state)
             self._attempts.unstarted.update(self.state.unstarted)
             self.state.unstarted = []
-            self._run = LoadedRun(Journal(row.run_id, await self._read_journal()))
+            self._run = LoadedRun(Journal(row.run_id, await self._read_journal()), Inbox(self.state))
         parts = RunParts(row, self.start, self._served, self._attempts, self._reporter)
         transaction = WorkflowTransaction(self.state, self._run, parts, commit, now)
         if row.state is None:  # the clock of the workflow starts now, so no timeout includes the wait in the queue
@@ -84,13 +85,29 @@ class RunLoader:
 
     async def read_cut_events(self) -> None:
         """Read the events whose bodies did not fit into an exchange. Raises a `DecodeError` if one cannot be read."""
-        row = self._row
-        while cut := [each.number for each in row.events if each.is_cut]:
-            page = await self._calls.retry(partial(self._calls.store.runs.events, row.number, cut[0] - 1, BATCH))
-            whole = {each.number: each for each in page}
-            if cut[0] not in whole:
-                raise DecodeError(f"its event {cut[0]} cannot be read")
-            row.events = [whole.get(each.number, each) for each in row.events]
+        events = self._row.events
+        page: dict[int, RunEvent] = {}
+        for index, event in enumerate(events):  # this includes the events that an exchange appends meanwhile
+            if not event.is_cut:
+                continue
+            if event.number not in page:
+                page = {each.number: each for each in await self._read_events(event.number - 1, BATCH)}
+            if event.number not in page:
+                raise DecodeError(f"its event {event.number} cannot be read")
+            events[index] = page[event.number]
+
+    async def read_inbox(self, inbox: Inbox) -> None:
+        """Read the unread messages that are not in memory. Raises a `DecodeError` if one cannot be read."""
+        messages: list[RunEvent] = []
+        while missing := inbox.unloaded - len(messages):
+            page = await self._read_events(messages[-1].number if messages else 0, min(missing, BATCH))
+            if not page or page[-1].number > self._row.event_count - len(self._row.events):
+                raise DecodeError("a message in its inbox cannot be read")
+            messages += page
+        inbox.load(messages)
+
+    async def _read_events(self, after: int, limit: int) -> list[RunEvent]:
+        return await self._calls.retry(partial(self._calls.store.runs.events, self._row.number, after, limit))
 
     async def _read_journal(self) -> list[JournalEntry]:
         row = self._row
@@ -114,6 +131,7 @@ class RunLoader:
         If the workflow was paused, or its code has changed, this adds a journal entry that makes later replays take the same
         path. With ``force``, stored operations that the code no longer requests are skipped, and cause no pause.
         """
+        await self.read_inbox(transaction.run.inbox)
         if accept_stored:
             trial = await self._execute(transaction, accept_stored=True)
             if trial.accepted and (force or not trial.left_over):  # a repair that does not fit leaves no trace

@@ -9,6 +9,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from casty_trio._durable.entities.messages import Raised
+from casty_trio._stores.runs.records import MAX_UNREAD_BYTES
 from casty_trio._workflows.records import MAX_WARNINGS, Phase, RunOutcome, WorkflowState, encode_record, short_text
 from casty_trio._workflows.replay.execution import ENDED, End, PauseReason
 from casty_trio._workflows.worker.tracebacks import checksum_of, keep_traceback
@@ -81,8 +82,8 @@ def _set_status(transaction: WorkflowTransaction, has_work: bool) -> None:
     commit.is_busy = attempts.may_be_running
     commit.has_progress |= state.phase is not Phase.WORKING
     commit.failing_since = min((each.since for each in failures if each.since and not each.reason), default=None)
-    commit.unread = len(state.inbox)
-    commit.unread_bytes = sum(len(each.encoded) for each in state.inbox)
+    commit.unread = sum(state.unread.values())
+    commit.unread_bytes = min(state.unread_bytes, MAX_UNREAD_BYTES)  # its column has 32 bits
     state.last_failure = state.last_failure if state.failures else ""
 
 
@@ -136,7 +137,11 @@ def _end(transaction: WorkflowTransaction, end: End) -> None:
     commit.reason = short_text(end.reason)
     commit.outcome = encode_record(RunOutcome.of(end.outcome))
     transaction.defer(transaction.attempts.cancel_all)
-    transaction.defer(transaction.reporter.report_end, end, [each.encoded for each in state.inbox])
+    unread: list[bytes] = []
+    for message in transaction.run.inbox.messages() if state.unread else ():
+        unread.append(message.body)
+        commit.removed_messages.append(message.number)
+    transaction.defer(transaction.reporter.report_end, end, unread)
     if end.error is not None and checksum_of(end.outcome) != state.traced_error:
         keep_traceback(state, end.error)
     transaction.state = WorkflowState(

@@ -14,11 +14,10 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from casty_trio._durable.entities.messages import Raised, Returned
-from casty_trio._stores.runs.records import RunCommit, RunRow
+from casty_trio._stores.runs.records import MAX_PAGE_BYTES, MAX_UNREAD, RunCommit, RunEvent, RunRow
 from casty_trio._workflows.journal import REPLIED, Journal
 from casty_trio._workflows.records import (
     JournalEntry,
-    Message,
     OpenOperation,
     Operation,
     RunStart,
@@ -31,6 +30,7 @@ from casty_trio._workflows.steps.attempts import Attempt, AttemptState, StepAtte
 from casty_trio._workflows.steps.usage import Usage, UsageRecorder, add_usage
 from casty_trio._workflows.worker.attempt_history import record_end, record_start
 from casty_trio._workflows.worker.failure_reports import WorkflowFailureReporter
+from casty_trio._workflows.worker.inbox import Inbox
 from casty_trio._workflows.worker.outgoing_messages import WorkflowMessenger
 from casty_trio._workflows.worker.served_type import ServedType
 from casty_trio._workflows.worker.step_retries import StepRetries, interrupted_job
@@ -62,6 +62,7 @@ class LoadedRun:
     """
 
     journal: Journal
+    inbox: Inbox
     execution: Execution | None = None
     startable: dict[int, None] = field(default_factory=dict[int, None])
     receives: dict[int, Request] = field(default_factory=dict[int, Request])
@@ -119,7 +120,8 @@ class WorkflowTransaction:
             parts.served, parts.row, parts.start, commit, self.after_commit
         )
         self._parts = parts
-        self._has_new_receives = True
+        self._received_bytes = 0
+        self._has_left_messages = False  # the next transaction receives them, and no timeout may overtake them
 
     def defer(self, function: Callable[..., object], *arguments: object) -> None:
         """Call a function after the commit."""
@@ -210,7 +212,7 @@ class WorkflowTransaction:
         """Register an open ``receive`` as waiting for a message, or an open step as ready to start."""
         if request.kind == "receive":
             self.run.receives[request.number] = request
-            self._has_new_receives = True
+            self.run.inbox.checked = -math.inf
         elif request.kind == "step":
             self.run.startable[request.number] = None
 
@@ -221,9 +223,7 @@ class WorkflowTransaction:
         """
         journal = self.run.journal
         receives = {number for number in numbers if journal.operations[number].kind == "receive"}
-        self.state.inbox[:0] = [
-            Message(each.value) for each in journal.entries if each.kind == "ok" and each.number in receives
-        ]
+        self.run.inbox.put_back([each.value for each in journal.entries if each.kind == "ok" and each.number in receives])
         for number in sorted(receives & journal.open.keys()):
             self.append(JournalEntry("cancelled", self.now, number, journal.operations[number].name, timers=-1))
         self.append(JournalEntry("resume", self.now, numbers=numbers, is_forced=True))
@@ -231,11 +231,14 @@ class WorkflowTransaction:
     def _must_wait(self) -> bool:
         """Whether new operations have to wait: for a place, a cancellation, or the thread or clean-up of an ended step.
 
-        A compensation must not overtake that work.
+        A compensation must not overtake that work. Receives alone never wait, or they would time out beside their messages.
         """
         execution = self.run.execution
-        if self.is_cancel_pending and execution is not None and any(each.kind != "receive" for each in execution.wanted):
-            return True
+        if execution is not None and execution.wanted:
+            if all(each.kind == "receive" for each in execution.wanted):
+                return False
+            if self.is_cancel_pending:
+                return True
         return not self.row.has_place or any(number not in self.run.journal.open for number in self.attempts.lingering)
 
     def _is_full(self) -> bool:
@@ -254,9 +257,14 @@ class WorkflowTransaction:
         return f"{self.row.id[:MAX_PARENT_ID]}/{number}-{call_id[-16:]}"
 
     def fire_timers(self, until: float) -> None:
-        while (execution := self.running) is not None and execution.timer <= until and len(self.entries) < MAX_IMMEDIATE:
+        while (execution := self.running) is not None and execution.timer <= until and self._may_fire():
+            if self.has_more_events and execution.loop.timers.is_polling:
+                return  # `timeout=0` has to see all stored messages, also those with a later time than its own
             self._fire(execution.timer)
             self.respond()
+
+    def _may_fire(self) -> bool:
+        return len(self.entries) < MAX_IMMEDIATE and not self._has_left_messages
 
     def _fire(self, due: float) -> None:
         self.now = max(self.now, due)
@@ -275,11 +283,11 @@ class WorkflowTransaction:
                 request = next(iter(execution.cancelled))
                 del execution.cancelled[request]
                 self._cancel(request)
-            elif self._receive(execution):
+            elif self.run.receives and not self._has_left_messages and self._receive(execution):
                 continue
             elif execution.wants_something and not self._must_wait():
                 self.open_wanted(self.append(JournalEntry("more", self.now)))
-            elif self.now in execution.loop.timers and not self.has_more_events and len(self.entries) < MAX_IMMEDIATE:
+            elif self.now in execution.loop.timers and not self.has_more_events and self._may_fire():
                 self._fire(self.now)
             else:
                 return
@@ -302,24 +310,39 @@ class WorkflowTransaction:
             self.attempts.active.pop(number, None)
             self.end_operation(number, None)
 
-    def add_message(self, encoded: bytes, at: float) -> None:
-        """Put a message that was stored at the time ``at`` into the inbox."""
+    def add_message(self, message: RunEvent) -> None:
         timer = self.state.timer if self.running is None else self.running.timer
-        self.state.inbox.append(Message(encoded, at if 0 < timer < at else 0.0))
-        self._has_new_receives = True
+        if 0 < timer < message.at and not self.state.late_from:
+            self.state.late_from = message.number
+        self.run.inbox.append(message)
 
     def _receive(self, execution: Execution) -> bool:
-        """Give the oldest message that fits to the oldest open receive. Returns whether there was one."""
-        inbox = self.state.inbox
-        for index, message in enumerate(inbox if self._has_new_receives and self.run.receives else ()):
-            if message.after > execution.timer:
-                return False
-            for number, request in self.run.receives.items():
-                if request.work(message.encoded):
-                    self.end_operation(number, Returned(inbox.pop(index).encoded))
-                    return True
-        self._has_new_receives = False
-        return False
+        """Give the oldest message that fits to the oldest open receive. Returns whether it has done so."""
+        if (found := self._next_message(execution)) is None:
+            return False
+        if len(self.commit.removed_messages) >= MAX_UNREAD or self._received_bytes >= MAX_PAGE_BYTES:
+            self._has_left_messages = True  # a long inbox must neither block the node nor make a huge commit
+            return False
+        number, message = found
+        self.run.inbox.remove(message)
+        self.commit.removed_messages.append(message.number)
+        self._received_bytes += len(message.body)
+        self.end_operation(number, Returned(message.body))
+        return True
+
+    def _next_message(self, execution: Execution) -> tuple[int, RunEvent] | None:
+        """Return the number of an open receive, and the message that it gets next, if any."""
+        inbox = self.run.inbox
+        receives = self.run.receives
+        for message in inbox.unchecked(lambda name: any(each.work.selects(name) for each in receives.values())):
+            is_late = 0 < self.state.late_from <= message.number and message.at > execution.timer
+            if is_late and not execution.loop.timers.is_polling:
+                return None
+            for number, request in receives.items():
+                if request.work.fits(message.body):
+                    return number, message
+            inbox.checked = message.number
+        return None
 
     # --- Steps --------------------------------------------------------------------------------------------------------
 
@@ -480,6 +503,10 @@ class WorkflowTransaction:
             state.changed = self.now
         if (execution := self.running) is not None:
             state.timer = execution.timer if execution.timer < math.inf else 0.0
+            if self._has_left_messages:
+                state.timer = min(execution.timer, self.store_time)
+            elif execution.timer > self.now:
+                state.late_from = 0
             for number in [number for number in state.failures if number not in execution.open]:  # a deploy has removed it
                 del state.failures[number]
         elif self.run.execution is not None:  # it has ended, and waits only for its children

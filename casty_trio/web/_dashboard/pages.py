@@ -117,7 +117,7 @@ async def workflows(visit: Visit) -> Variables:
     page = partial(visit.inspector.workflows, name, before=before, limit=50, **parse_filters(visit.query))
     found = await _together(cluster=visit.inspector.cluster, page=page)
     cluster = found["cluster"]
-    kinds = "paused", "failing", "hung", "unserved"
+    kinds = "paused", "failing", "hung", "flooded", "unserved"
     return {
         **found,
         "filters": dict.fromkeys(FILTERS, "") | visit.filters,

@@ -152,6 +152,7 @@ def _report_workflows(kind: str, meter: WorkflowMeter, counts: JobCounts) -> Wor
         paused=counts.paused.get(kind, 0),
         failing=counts.failing.get(kind, 0),
         hung=counts.hung.get(kind, 0),
+        flooded=counts.flooded.get(kind, 0),
         steps=tuple(steps),
         queue=meter.queue,
     )

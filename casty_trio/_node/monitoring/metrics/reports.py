@@ -116,6 +116,7 @@ class WorkflowReport(msgspec.Struct, frozen=True, kw_only=True):
         paused: number of workflows that are currently paused in the whole cluster, at most 100. It is some seconds old.
         failing: the same for those with a step that has been failing for ten minutes, and is still retried.
         hung: the same for those with a step whose thread is still running after its time limit.
+        flooded: the same for those whose inbox is full.
         steps: the attempts on this node by step, sorted by name.
         queue: name of the queue that the class declares; "" for none.
     """
@@ -126,6 +127,7 @@ class WorkflowReport(msgspec.Struct, frozen=True, kw_only=True):
     paused: int = 0
     failing: int = 0
     hung: int = 0
+    flooded: int = 0
     steps: tuple[StepReport, ...] = ()
     queue: str = ""
 

@@ -1,0 +1,122 @@
+"""No confirmed or committed message is lost, however long the inbox is (F4)."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+
+import anyio
+import pytest
+
+from casty_trio import ClusteredActorSystem, Entity, Queue, Workflow
+from casty_trio._stores.runs.records import MAX_UNREAD
+from casty_trio._workflows.worker.store_clock import StoreClock
+from casty_trio.errors import WorkflowInboxFullError, WorkflowPausedError
+from tests.node.monitoring.test_jobs import problems
+from tests.stores.postgres import new_database
+from tests.workflows.jobs import Office, result_of
+
+pytestmark = [pytest.mark.anyio, pytest.mark.extended]
+
+
+@dataclass
+class Item:
+    number: int
+    text: str = ""
+
+
+@dataclass
+class Close:
+    pass
+
+
+class Batch(Workflow[None, list[int]], queue=Queue(limit=1)):
+    has_bug = False
+
+    async def run(self, _: None) -> list[int]:
+        await self.ctx.receive(Close)
+        assert not self.has_bug
+        numbers: list[int] = []
+        while (item := await self.ctx.receive(Item, timeout=0)) is not None:
+            numbers.append(item.number)
+        return numbers
+
+
+class Source(Entity[None], num_shards=1):
+    async def emit(self, count: int, size: int = 0) -> None:
+        for number in range(count):
+            self.ctx.tell(self.ctx.workflow(Batch, "a").send, Item(number, "x" * size))
+
+    async def close(self) -> None:
+        self.ctx.tell(self.ctx.workflow(Batch, "a").send, Close())
+
+
+@pytest.fixture(params=["sqlite", "postgres"])
+def store(request: pytest.FixtureRequest, tmp_path: Path) -> str:
+    return str(tmp_path / "shop.db") if request.param == "sqlite" else new_database()
+
+
+async def test_run_that_empties_its_inbox_loses_no_message(store: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """F4: the estimate of the store's time lags, so the messages seem later than the timeout."""
+
+    def synchronize_late(clock: StoreClock, time: float) -> None:
+        synchronize(clock, time - 60)
+
+    synchronize = StoreClock.synchronize
+    monkeypatch.setattr(StoreClock, "synchronize", synchronize_late)
+    async with ClusteredActorSystem("shop", store=store) as system:
+        batch = system.workflow(Batch, "a")
+        await batch.start()
+        for message in (Close(), Item(0), Item(1)):
+            await batch.send(message)
+        system.serve(Batch)
+        assert await result_of(batch) == [0, 1]
+
+
+async def test_run_empties_its_inbox_without_a_place_in_its_queue(office: Office, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Batch, "has_bug", True)
+    office.node.serve(Batch)
+    batch = office.node.workflow(Batch, "a")
+    await batch.start()
+    await batch.send(Close())
+    with pytest.raises(WorkflowPausedError):
+        await result_of(batch)
+    await office.node.workflow(Batch, "takes the place").start()
+    await batch.send(Item(0))
+    monkeypatch.setattr(Batch, "has_bug", False)
+    await batch.resume()
+    assert await result_of(batch) == [0]
+
+
+@pytest.mark.parametrize(("count", "size"), [(MAX_UNREAD + 10, 0), (8, 800_000)], ids=["many", "large"])
+async def test_committed_messages_enter_a_full_inbox_in_their_order(store: str, count: int, size: int) -> None:
+    """F4."""
+    async with ClusteredActorSystem("shop", store=store) as system:
+        system.serve(Batch)
+        system.serve(Source)
+        await system.workflow(Batch, "a").start()
+        await system.entity(Source, "a").emit(count, size)
+        await system.entity(Source, "a").close()
+        with anyio.fail_after(20):
+            assert await system.workflow(Batch, "a").result() == list(range(count))
+
+
+async def test_long_inbox_is_a_problem_and_does_not_grow_the_state(office: Office) -> None:
+    node = office.node
+    node.serve(Batch)
+    node.serve(Source)
+    batch = node.workflow(Batch, "a")
+    await batch.start()
+    await node.entity(Source, "a").emit(MAX_UNREAD + 1)
+    await anyio.sleep(20)
+    await node.restart_entities()
+    assert (await batch.info()).unread_messages == {"Item": MAX_UNREAD + 1}
+    assert [each.subject for each in await problems(node, "flooded")] == ["Batch"]
+    [found] = await node.store.runs.read([("Batch", "a")])
+    assert found.row is not None
+    assert len(found.row.state or b"") < 500
+    with pytest.raises(WorkflowInboxFullError):
+        await batch.send(Close())
+    await node.entity(Source, "a").close()
+    assert await result_of(batch) == list(range(MAX_UNREAD + 1))
+    assert await node.store.runs.events(found.row.number, 0, 1) == []
