@@ -1758,6 +1758,12 @@ MUTANTS += [
         ("JobSlots.add", "(*slots, STEP)", "(STEP,)"),
     ),
     _mutant(
+        "J17-rate",
+        "jobs wait behind all steps that share their rate",
+        "workflows/functions/test_waiting_jobs.py::test_shared_rate_goes_by_priority_and_then_in_turns",
+        ("PermitPool._ranks", "active[index].for_jobs", "False"),
+    ),
+    _mutant(
         "J1-lock",
         "a take does not lock its queue",
         "stores/runs/test_races.py::test_take_under_way_keeps_other_workers_out_of_its_queue_but_no_start",

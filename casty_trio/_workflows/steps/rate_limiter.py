@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_left
+from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Final
@@ -74,9 +75,10 @@ class PermitReport(msgspec.Struct, frozen=True):
         per: the seconds of that period.
         used: for each permit that it has used since its last reply, the seconds since then.
         held: the number of its unused permits.
-        waiting: the times since which its first steps wait. Those with a permit come first. So the order needs no
+        waiting: the `Permit.order` of its first attempts. Those with a permit come first. So the order needs no
             stored queue, and survives a move of the limiter.
         loan: seconds for which it wants the permits. The node counts them from the moment at which it sends the report.
+        for_jobs: whether it is about jobs. A node reports them separately from the steps of workflow classes.
     """
 
     node: int
@@ -85,8 +87,9 @@ class PermitReport(msgspec.Struct, frozen=True):
     per: float
     used: list[float]
     held: int
-    waiting: list[float]
+    waiting: list[tuple[int, float]]
     loan: float
+    for_jobs: bool
 
 
 class Grant(msgspec.Struct, frozen=True):
@@ -119,18 +122,19 @@ class Reservation(msgspec.Struct, frozen=True):
 
 @dataclass
 class _Borrower:
-    """A node that holds or wants permits of a rate.
+    """A node that holds or wants permits of a rate, either for its jobs or for its other steps.
 
     Its permits are valid until ``expires``. ``due`` is the time at which it should contact the limiter again.
     """
 
     rate: Rate
+    for_jobs: bool
     number: int = 0
     held: int = 0
     offer: int = 0
     expires: float = 0.0
     due: float = 0.0
-    waiting: list[float] = field(default_factory=list[float])
+    waiting: list[tuple[int, float]] = field(default_factory=list[tuple[int, float]])
 
 
 class PermitPool:
@@ -146,30 +150,29 @@ class PermitPool:
         self.rates: set[Rate] = set()
         self._uses = sorted(reservation.uses)
         self._used = sum(count for _, count in self._uses)
-        self._nodes: dict[int, _Borrower] = {}
+        self._nodes: dict[tuple[int, bool], _Borrower] = {}
+        self._lead_of_jobs = 0  # how many more permits jobs have got than steps, while both were waiting
         self._reserved = 0
         self._reserved_until = -math.inf
         self._spread_until = -math.inf  # when the permits so far would have been lent at even intervals
 
     def lend(self, report: PermitReport, now: float) -> Grant:
-        """Record which permits a node has used and wants, and grant it free ones.
-
-        The steps that have waited longest in the whole cluster are served first.
-        """
+        """Record which permits a node has used and wants, and grant it free ones."""
         own_rate = Rate(report.count, per=report.per)
-        node = self._nodes.setdefault(report.node, _Borrower(own_rate))
+        node = self._nodes.setdefault((report.node, report.for_jobs), _Borrower(own_rate, report.for_jobs))
         if report.number <= node.number:  # repeated or overtaken
             return Grant(node.held, 0.0)
         node.held = min(report.held, node.held) if now < node.expires else 0
         node.rate, node.number, node.due, node.waiting = own_rate, report.number, now, report.waiting[node.held :]
-        active = {uid: each for uid, each in self._nodes.items() if now <= each.due + MAX_LATENESS}
-        self.rates = {each.rate for each in active.values()}
+        active = [each for _, each in sorted(self._nodes.items()) if now <= each.due + MAX_LATENESS]
+        self.rates = {each.rate for each in active}
         rate = min(self.rates, key=lambda each: (each.count / each.per, each.count))
         self._add_uses((now - age for age in report.used), rate)
         self._forget(now - _period(rate), node)
-        line = sorted((since, uid) for uid, each in active.items() for since in each.waiting)
-        ranks = [rank for rank, (_, uid) in enumerate(line) if uid == report.node]
+        ranks = self._ranks(node, active)
         new = min(bisect_left(ranks, self._available(rate, now)), max(0, _burst(rate) - node.held))
+        if new:
+            self._count_turns(node, new, active, rate)
         node.held, node.waiting = node.held + new, node.waiting[new:]
         self._spread_until = max(self._spread_until, now) + new * rate.per / rate.count
         if node.held:
@@ -177,9 +180,32 @@ class PermitPool:
             self._reserve(new, node.expires, rate, now)
         delay = self._delay(ranks[new] - new + 1, rate, now) if node.waiting else 0.0
         node.due = now + delay
-        claimed = sum(max(each.offer, len(each.waiting)) for each in active.values() if each is not node)
-        node.offer = max(0, min(self._available(rate, now) - claimed, _burst(rate)))
+        claimed = sum(max(each.offer, len(each.waiting)) for each in active if each is not node)
+        node.offer = max(0, min(self._available(rate, now) - claimed, _burst(rate))) if node.for_jobs else 0
         return Grant(node.held, delay, node.offer)
+
+    def _ranks(self, node: _Borrower, active: list[_Borrower]) -> list[int]:
+        """Return the positions of the waiting attempts of ``node`` among those of the whole cluster.
+
+        The highest priority goes first. At equal priority, jobs and steps take turns, each in the order of their calls.
+        The time alone would favour steps: all of them wait here, while most jobs wait in the store.
+        """
+        waiting = sorted((order, index) for index, each in enumerate(active) for order in each.waiting)
+        turns: Counter[tuple[int, bool]] = Counter()
+        line: list[tuple[int, int, float, int]] = []
+        for (level, since), index in waiting:
+            for_jobs = active[index].for_jobs
+            turns[level, for_jobs] += 1
+            line.append((level, turns[level, for_jobs] + (self._lead_of_jobs if for_jobs else 0), since, index))
+        return [rank for rank, (_, _, _, index) in enumerate(sorted(line)) if active[index] is node]
+
+    def _count_turns(self, node: _Borrower, new: int, active: list[_Borrower], rate: Rate) -> None:
+        """Record that the first ``new`` waiting attempts of ``node`` have had their turns."""
+        contested = {level for each in active if each.for_jobs != node.for_jobs for level, _ in each.waiting}
+        turns = sum(level in contested for level, _ in node.waiting[:new])
+        lead = self._lead_of_jobs + (turns if node.for_jobs else -turns)
+        # Without a bound, one side could save up turns, and then stop the other for a long time.
+        self._lead_of_jobs = max(-_burst(rate), min(lead, _burst(rate)))
 
     def _add_uses(self, times: Iterable[float], rate: Rate) -> None:
         uses = self._uses
@@ -201,9 +227,9 @@ class PermitPool:
         while self._uses and self._uses[0][0] <= before:
             self._used -= self._uses.pop(0)[1]
         # Expired permits count like used ones, because their node may have used them without reporting it.
-        for uid, each in list(self._nodes.items()):
+        for key, each in list(self._nodes.items()):
             if each is not caller and max(each.expires, each.due + MAX_LATENESS) <= before:
-                del self._nodes[uid]
+                del self._nodes[key]
             elif each.expires <= before:
                 each.held = 0
 

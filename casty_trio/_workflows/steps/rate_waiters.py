@@ -2,6 +2,7 @@
 
 One task for each rate reports to its entity, while steps wait or have permits. So a thousand waiting steps cause no more
 messages than ten. A permit is valid only during its loan, and the step checks that immediately before its function starts.
+Jobs have a line and a task of their own, so that the entity can let them take turns with the steps of all nodes.
 """
 
 from __future__ import annotations
@@ -51,9 +52,12 @@ MAX_DEFINITIONS: Final = 10_000
 
 @dataclass(order=True)
 class Permit:
-    """The request of one step attempt to start under a rate limit. The event ``granted`` is set when it may start."""
+    """The request of one step attempt to start under a rate limit. The event ``granted`` is set when it may start.
 
-    since: float
+    ``order`` is the negated priority of its run, and the time since which it waits. The lowest goes first.
+    """
+
+    order: tuple[int, float]
     number: int
     granted: anyio.Event = field(default_factory=anyio.Event, compare=False)
 
@@ -67,12 +71,20 @@ class RateLine:
     """
 
     def __init__(
-        self, name: str, rate: Rate, gateway: EntityGateway, numbers: Iterator[int], clock: Callable[[], float]
+        self,
+        name: str,
+        rate: Rate,
+        gateway: EntityGateway,
+        numbers: Iterator[int],
+        clock: Callable[[], float],
+        *,
+        for_jobs: bool,
     ) -> None:
         self.due: float = math.inf
         self.offer: int = 0
         self._name = name
         self._rate = rate
+        self._for_jobs = for_jobs
         self._gateway = gateway
         self._numbers = numbers
         self._runtime = gateway.runtime
@@ -86,9 +98,9 @@ class RateLine:
         self._loan = MIN_LOAN
         self._changed = anyio.Event()
 
-    def join(self, since: float) -> Permit:
+    def join(self, priority: int, since: float) -> Permit:
         """Request a permit for an attempt that has waited since ``since``. The caller has to call `leave` in any case."""
-        permit = Permit(since, next(self._numbers))
+        permit = Permit((-priority, since), next(self._numbers))
         insort(self._waiting, permit)
         if bisect_left(self._waiting, permit) < min(self._rate.count, MAX_REPORTED):
             self.wake()
@@ -165,11 +177,13 @@ class RateLine:
         # If the last permits are still unused, their steps wait for a place. Further ones are of more use on other nodes.
         first = held or self._waiting[: min(self._rate.count, MAX_REPORTED)]
         ages = [max(0.0, sent - time) for time in used]
-        waiting = [each.since for each in first]
+        waiting = [each.order for each in first]
         rate = self._rate
         number = next(self._numbers)
         grant = await self._limiter.lend(
-            PermitReport(self._runtime.uid, number, rate.count, rate.per, ages, len(held), waiting, self._loan)
+            PermitReport(
+                self._runtime.uid, number, rate.count, rate.per, ages, len(held), waiting, self._loan, self._for_jobs
+            )
         )
         with self._lock:
             del self._used[: len(used)]
@@ -204,12 +218,12 @@ class NodeRates:
 
     Attributes:
         clock: the monotonic clock. A `TestSystem` replaces it with the one that ``advance`` moves.
-        lines: the rates that are in use, by name.
+        lines: the rates that are in use, by name and by whether jobs wait in the line.
     """
 
     def __init__(self, entities: EntityService) -> None:
         self.clock: Callable[[], float] = entities.gateway.runtime.env.now
-        self.lines: dict[str, RateLine] = {}
+        self.lines: dict[tuple[str, bool], RateLine] = {}
         self._entities = entities
         self._nursery = ServiceNursery(entities.gateway.runtime.name)
         self._context = Context()
@@ -247,16 +261,17 @@ class NodeRates:
             )
         return name
 
-    def line_of(self, name: str, rate: Rate) -> RateLine:
-        """Return this node's queue of the steps that wait for a rate, and create it if necessary.
+    def line_of(self, name: str, rate: Rate, *, for_jobs: bool) -> RateLine:
+        """Return this node's queue of the jobs or steps that wait for a rate, and create it if necessary.
 
         Call its ``join`` before the next await, because an empty queue is removed.
         """
-        if name not in self.lines:
-            self.lines[name] = RateLine(name, rate, self._entities.gateway, self._numbers, self.clock)
-            self._context.run(self._nursery.start_soon, partial(self._run, name), "rate")
-        return self.lines[name]
+        key = name, for_jobs
+        if key not in self.lines:
+            self.lines[key] = RateLine(name, rate, self._entities.gateway, self._numbers, self.clock, for_jobs=for_jobs)
+            self._context.run(self._nursery.start_soon, partial(self._run, key), "rate")
+        return self.lines[key]
 
-    async def _run(self, name: str) -> None:
-        await self.lines[name].run(self.serve)
-        del self.lines[name]
+    async def _run(self, key: tuple[str, bool]) -> None:
+        await self.lines[key].run(self.serve)
+        del self.lines[key]

@@ -1,12 +1,14 @@
 """Jobs behind each limit of a node. Their functions use files, because some run in a child process."""
 
+import sys
 import time
 from pathlib import Path
 from typing import Any
 
 import anyio
 
-from casty_trio import Queue, Rate, job
+from casty_trio import ClusteredActorSystem, Queue, Rate, job
+from casty_trio.settings import WorkflowSettings
 
 OPEN = Queue(name="work")
 
@@ -46,3 +48,15 @@ JOBS: dict[str, Any] = {
     "rate": job(queue=OPEN, rate=Rate(1, per=1, name="api"), attempts=1)(work),
     "max_steps": job(queue=OPEN, attempts=1)(work),
 }
+
+
+async def serve_sync_jobs(store: str) -> None:
+    async with ClusteredActorSystem("app", store=store, settings=WorkflowSettings(max_threads=1, max_processes=1)) as node:
+        node.serve(JOBS["max_threads"])
+        node.serve(JOBS["max_processes"])
+        await anyio.sleep_forever()
+
+
+def main() -> None:
+    """Run a node with one thread and one process. The arguments are its store and its event loop."""
+    anyio.run(serve_sync_jobs, sys.argv[1], backend=sys.argv[2])

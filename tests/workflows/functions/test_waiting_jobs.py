@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections import Counter
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
@@ -11,7 +12,8 @@ from typing import Any
 import anyio
 import pytest
 
-from casty_trio import ClusteredActorSystem, MemoryStore, Queue, Rate, RetryAfter, job
+from casty_trio import ClusteredActorSystem, MemoryStore, Queue, Rate, RetryAfter, Workflow, job, step
+from casty_trio.errors import StepFailedError
 from casty_trio.settings import WorkflowSettings
 from casty_trio.testing import Simulation
 from casty_trio.testing._worker_control import poll_store
@@ -172,6 +174,78 @@ def test_kill_fails_no_waiting_job_with_one_attempt(bottleneck: str, tmp_path: P
 
     run(scenario)
     assert sorted((tmp_path / "starts").read_text()) == [*"#abc"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("store", "backend"), [("sqlite", "trio"), ("postgres", "asyncio")])
+def test_killed_process_fails_no_job_that_waits_for_a_thread_or_a_process(store: str, backend: str, tmp_path: Path) -> None:
+    """J17"""
+    url = new_database() if store == "postgres" else str(tmp_path / "store.db")
+    jobs = {tmp_path / name: JOBS[name] for name in ("max_threads", "max_processes")}
+    command = [sys.executable, "-c", "from tests.workflows.functions.bottlenecks import main; main()", url, backend]
+
+    async def main() -> None:
+        ids: dict[tuple[Path, str], str] = {}
+        node: Any
+        async with ClusteredActorSystem("app", store=url) as node:
+            for folder, work in jobs.items():
+                folder.mkdir()
+                for name in "#ab":
+                    ids[folder, name] = (await node.job(work, key="k").start(str(folder), name)).id
+        async with await anyio.open_process(command, cwd=Path(__file__).parents[3], stderr=None) as process:
+            try:
+                await eventually(
+                    lambda: all((each / "starts").exists() and (each / "starts").read_text() for each in jobs), 60
+                )
+            finally:
+                process.kill()
+        async with ClusteredActorSystem("app", store=url) as node:
+            assert (await node.queues.info("work")).queued >= 4
+            for folder, work in jobs.items():
+                (folder / "go").touch()
+                node.serve(work)
+            with anyio.fail_after(60):
+                for folder, work in jobs.items():
+                    with pytest.raises(StepFailedError, match="interrupted"):
+                        await node.workflow(work, ids[folder, "#"]).result()
+                    for name in "ab":
+                        await node.workflow(work, ids[folder, name]).result()
+
+    anyio.run(main, backend=backend)
+    assert [sorted((each / "starts").read_text()) for each in jobs] == [[*"#ab"]] * 2
+
+
+@pytest.mark.parametrize(("count", "names"), [(1, "a"), (1, "ab"), (10, "a")])
+@pytest.mark.parametrize(("job_priority", "expected"), [(0, 0), (1, 10), (2, 20)])
+def test_shared_rate_goes_by_priority_and_then_in_turns(job_priority: int, expected: int, count: int, names: str) -> None:
+    """J5, J17. The first node serves the workflows, and the last one the jobs."""
+    rate = Rate(count, per=1, name="api")
+    starts: list[str] = []
+
+    class Import(Workflow[int, None], queue=Queue()):
+        @step(rate=rate)
+        async def fetch(self) -> None:
+            starts.append("step")
+
+        async def run(self, pages: int) -> None:
+            for _ in range(pages):
+                await self.fetch()
+
+    @job(rate=rate, queue=Queue())
+    async def send() -> None:
+        starts.append("job")
+
+    async def scenario(sim: Simulation) -> None:
+        async with workers(sim, lambda _: None, *names) as (nodes, client):
+            for number in range(10):
+                await client.workflow(Import, str(number)).start(9, priority=1)
+            await client.job(send, priority=job_priority).start_many([send.arguments()] * 30)
+            nodes.systems[names[0]].serve(Import)
+            nodes.systems[names[-1]].serve(send)
+            await eventually(lambda: len(starts) >= 25, 35 / count + 2)
+
+    run(scenario)
+    assert abs(starts[5:25].count("job") - expected) <= 1
 
 
 @pytest.mark.parametrize("queue", [None, Queue()], ids=["no queue", "queue"])

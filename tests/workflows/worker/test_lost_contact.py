@@ -156,6 +156,31 @@ def test_split_during_an_outage_repeats_only_the_running_steps_of_the_minority(c
     run(scenario)
 
 
+def test_error_of_an_interrupted_step_is_logged(caplog: pytest.LogCaptureFixture) -> None:
+    """F9"""
+    error = OSError("the disk is full")
+
+    async def fail(_: WorkflowContext) -> None:
+        try:
+            await anyio.sleep_forever()
+        finally:
+            raise error
+
+    async def scenario(sim: Simulation) -> None:
+        chores = Chores()
+        chores.then = fail
+        async with workers(sim, start_worker, *"abc") as (nodes, client):
+            chores.serve_on(nodes.systems["a"])
+            await chores.start(client, "export")
+            await chores.wait_started(1)
+            sim.host("a").lose_store()
+            nodes.split("a", "bc")
+            await eventually(lambda: "counts as an interruption" in caplog.text)
+
+    run(scenario)
+    assert str(error) in caplog.text
+
+
 @pytest.mark.parametrize("has_store", [True, False])
 def test_client_changes_a_contact_that_stays_a_member_without_the_store(has_store: bool) -> None:
     """D5"""
