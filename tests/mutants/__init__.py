@@ -1794,6 +1794,12 @@ MUTANTS += [
         ("StepAttempts._admit", "await self._node.wait_confirmed()", "None"),
     ),
     _mutant(
+        "F1-joined-after-pause",
+        "a replaced node starts a step because a member has joined it after its pause",
+        "workflows/test_confirmed_membership.py::test_old_exchange_suffices_only_with_heartbeats_ever_since",
+        ("MembershipCheck._would_notice_pause", "self.confirmed_with", "self._cluster.members"),
+    ),
+    _mutant(
         "J7-twice-simulated",
         "a node that joins makes a schedule start its last planned time again",
         SIMULATED_JOBS,
