@@ -202,7 +202,7 @@ class WorkflowContext:
 
     @property
     def call_id(self) -> str:
-        """The id of the running step. It is the same in each attempt: pass it to other services as their key."""
+        """The id of this call of the running step. Its attempts share it: pass it to other services as their key."""
         if (step := current_step.get()) is None:
             self._refuse("run uses self.ctx.call_id, which belongs to a step: use self.ctx.id or self.ctx.uuid()")
         return step.call_id

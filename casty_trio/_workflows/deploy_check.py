@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Any, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 from casty_trio._durable.entities.gateway import EntityGateway
 from casty_trio._workflows.execution_factory import ExecutionFactory
@@ -17,15 +17,22 @@ from casty_trio._workflows.workflow_type import WorkflowType
 from casty_trio.errors import CastyError, UsageError
 
 
-def pause_after_replay(
+class Forecast(NamedTuple):
+    """The reason why a workflow would pause, which is empty if it would continue, and the warnings that it would get."""
+
+    pause: str = ""
+    warnings: tuple[str, ...] = ()
+
+
+def forecast_replay(
     workflow_type: WorkflowType,
     construct: Callable[[Workflow[Any, Any]], None],
     gateway: EntityGateway,
     workflow_id: str,
     run_id: str,
     entries: Iterable[JournalEntry],
-) -> str:
-    """Replay a journal, and return the reason why the workflow would pause; empty if it would continue.
+) -> Forecast:
+    """Replay a journal, and return whether the workflow would pause or get a warning.
 
     This is a dry run of new code: no step runs, and nothing is stored. ``construct`` calls ``__init__`` of the workflow
     object with the arguments of ``serve``.
@@ -37,7 +44,7 @@ def pause_after_replay(
     try:
         for _ in execution.replay(journal.entries[-1].at):
             pass
-        return "" if execution.pause is None else execution.pause.reason
+        return Forecast(warnings=tuple(execution.warnings)) if execution.pause is None else Forecast(execution.pause.reason)
     finally:
         execution.close()
 

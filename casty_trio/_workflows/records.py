@@ -77,7 +77,7 @@ class Operation(msgspec.Struct, frozen=True, omit_defaults=True):
         fields: two bytes of a hash for each field of the arguments' classes. An encoding leaves out defaults, so it does not
             show whether its release had a field.
         after: the number of the preceding operation of its task; 0 for none.
-        repeats: the number of the step with an unknown outcome whose ``call_id`` it takes; usually 0.
+        repeats: the number of the cancelled step that a replay has requested again, whose ``call_id`` it keeps; usually 0.
         target: the type and the id of a child.
         is_compensation: whether a saga has run it.
         upcasters: the number of upcasters that the class of each argument had, if any.

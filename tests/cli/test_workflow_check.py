@@ -59,6 +59,16 @@ class Renamed(Checkout):
     pass
 
 
+class Trial(Workflow[int, None]):
+    async def run(self, seconds: int) -> None:
+        await self.ctx.sleep(seconds)
+
+
+class LongerTrial(Trial, name="Trial"):
+    async def run(self, seconds: int) -> None:
+        await super().run(2 * seconds)
+
+
 def serve_limited(system: ClusteredActorSystem) -> None:
     system.serve(Stock)
     system.serve(Limited, [], limit=100)
@@ -66,13 +76,16 @@ def serve_limited(system: ClusteredActorSystem) -> None:
 
 @pytest.fixture(scope="module")
 def store(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Has two workflows that wait for a message, and one that has completed."""
+    """Has two workflows that wait for a message, one that sleeps, and one that has completed."""
     path = tmp_path_factory.mktemp("check") / "shop.db"
 
     async def fill() -> None:
         async with ClusteredActorSystem("shop", store=path) as system:
             system.serve(Stock)
             system.serve(Checkout, [], limit=100)
+            system.serve(Trial)
+            await system.workflow(Trial, "ann").start(3600)
+            await system.workflow(Trial, "ann").info()
             for name, amount in (("small", 10), ("large", 90), ("ended", 90)):
                 await system.workflow(Checkout, name).start(amount)
                 while (await system.workflow(Checkout, name).info()).waits_for != ("receive str",):
@@ -102,6 +115,12 @@ def test_workflow_that_would_pause_is_listed_with_reason_and_remedy(check: Check
     name, reason, remedy, _, summary = text.splitlines()
     assert (code, name, summary) == (1, "Checkout/large", "Checkout: 1 of 2 unfinished workflows would continue")
     assert ("charge with other arguments" in reason, "patched" in remedy) == (True, True)
+
+
+def test_running_sleep_with_another_length_is_a_warning(check: Check) -> None:
+    code, text = check("LongerTrial")
+    assert (code, "Trial/ann\n  warning  a running sleep of 3600 s" in text) == (0, True)
+    assert [each["id"] for each in json.loads(check("LongerTrial", "--json")[1])["warnings"]] == ["ann"]
 
 
 def test_json_has_the_findings_of_all_pages(check: Check, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1519,6 +1519,29 @@ MUTANTS += [
         ("OperationWait._cancel_again", "self._task.cancel(self.message)", "None"),
     ),
     _mutant(
+        "F6-caught-generated",
+        "run catches a bug that has left a saga",
+        "workflows/test_cancellation_laws.py::test_no_workflow_ends_with_a_due_compensation",
+        ("Saga._take_due", "self._pause(self._bug)", "None"),
+    ),
+    _mutant(
+        "F8-undone-generated",
+        "a step takes the call id of an equal one that has failed",
+        "workflows/test_cancellation_laws.py::test_step_after_a_compensation_has_its_effect",
+        (
+            "Execution.open_wanted",
+            "request.repeats",
+            "next((e.number for e in journal.entries if e.error and 'StepFailed' in e.error.classes[0]"
+            " and journal.operations[e.number].arguments == request.arguments.encoded), 0)",
+        ),
+    ),
+    _mutant(
+        "F6-timeout",
+        "a compensated timeout pauses the workflow",
+        "workflows/test_sagas.py::test_compensated_timeout_fails_the_workflow",
+        ("Execution._ending_of", "is_compensated_timeout(self.loop, error)", "False"),
+    ),
+    _mutant(
         "F7-generated",
         "a saga compensates for a bug",
         "workflows/test_cancellation_laws.py::test_bug_starts_no_compensation",

@@ -12,7 +12,7 @@ from typing import Any, Final, Literal, NamedTuple
 import pytest
 from hypothesis import strategies as st
 
-from casty_trio import Saga
+from casty_trio import Saga, StepFailedError
 from casty_trio._durable.entities.application_errors import ErrorCodec
 from casty_trio._wire.serialization.codec import Codec
 from casty_trio._wire.serialization.stored.state_codec import StateCodec, encode
@@ -36,7 +36,7 @@ class Input(NamedTuple):
     """
 
     choice: int = 0
-    action: Literal["ok", "ok anyway", "error", "cancel"] = "ok"
+    action: Literal["ok", "ok anyway", "error", "last attempt", "cancel"] = "ok"
     delay: int = 0
 
 
@@ -157,6 +157,8 @@ class Driver:
         request = self.execution.open[number]
         if request.cancels and action == "ok":
             self.add("cancelled", number=number)
+        elif action == "last attempt" and request.kind == "step":
+            self.add("error", number=number, error=ERRORS.encode(StepFailedError(request.name, 1, "no route")))
         elif action == "error" and request.kind != "receive":
             self.add("error", number=number, error=ERRORS.encode(RefusedError(number)))
         else:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Generator, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Generator, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from itertools import count
@@ -13,7 +13,7 @@ from typing import Final, Literal, NamedTuple, Protocol, TypeAlias
 import anyio
 from hypothesis import strategies as st
 
-from casty_trio import ApplicationError, Saga
+from casty_trio import ApplicationError, Saga, StepFailedError
 from casty_trio._base.failures import leaf_errors
 from casty_trio._workflows.records import OperationKind
 
@@ -21,6 +21,7 @@ Kind: TypeAlias = Literal[
     "step", "poll", "report", "locked", "ask", "receive", "timed receive", "child", "sleep", "note", "checkpoint", "fail",
     "anyio group", "asyncio group", "gather", "ctx gather", "anyio race", "asyncio race", "anyio timeout", "asyncio timeout",
     "shield", "task", "finally", "compensate", "recover", "fallback", "saga", "on failure", "always", "bug",
+    "base bug", "exit", "mixed errors", "timed out", "step failed", "ignore", "convert", "retry",
 ]  # fmt: skip
 
 STEPS: Final[tuple[Kind, ...]] = ("step", "step", "step", "poll", "report", "locked")
@@ -29,6 +30,7 @@ BRANCHING: Final[tuple[Kind, ...]] = ("anyio group", "asyncio group", "gather", 
 TIMEOUTS: Final[tuple[Kind, ...]] = ("anyio timeout", "asyncio timeout")
 WRAPPERS: Final[tuple[Kind, ...]] = (*TIMEOUTS, *TIMEOUTS, "shield", "task", "fallback", "saga")
 HANDLERS: Final[tuple[Kind, ...]] = ("finally", "compensate", "recover")
+CATCH_ALLS: Final[tuple[Kind, ...]] = ("retry", "ignore", "convert")
 DECLARATIONS: Final[tuple[Kind, ...]] = ("on failure", "on failure", "always")
 
 What: TypeAlias = Literal["started", "got", "expired", "ended", "left the body", "declared", "compensating", "compensated"]
@@ -39,7 +41,22 @@ class RefusedError(ApplicationError):
 
 
 class BugError(Exception):
-    """No statement recovers from it."""
+    """Only `CATCH_ALLS` recover from it."""
+
+
+class BaseBug(BaseException):
+    pass
+
+
+RAISED: Final[dict[Kind, Callable[[int], BaseException]]] = {
+    "fail": RefusedError,
+    "bug": BugError,
+    "base bug": BaseBug,
+    "exit": SystemExit,
+    "mixed errors": lambda label: ExceptionGroup("mixed", [RefusedError(label), ValueError(label)]),
+    "timed out": TimeoutError,
+    "step failed": lambda label: StepFailedError(str(label), 1, "no route"),
+}
 
 
 @dataclass(frozen=True)
@@ -89,6 +106,8 @@ class Interpreter:
     def __init__(self, operations: Operations) -> None:
         self.events: list[Event] = []
         self._operations = operations
+        self.failed_sagas: set[Saga] = set()
+        self.pending: list[tuple[Saga, Statement]] = []  # the declared compensations that have not started
         self._shared: list[str] = []
         self._sagas: dict[int, Saga] = {}  # by the labels of their declarations
 
@@ -110,6 +129,8 @@ class Interpreter:
             await self._wrap(node, *node.blocks)
         elif node.kind in HANDLERS:
             await self._handle(node, *node.blocks)
+        elif node.kind in CATCH_ALLS:
+            await self._catch_all(node)
         elif node.kind in DECLARATIONS:
             await self._declare(node, *node.blocks)
         else:
@@ -139,7 +160,7 @@ class Interpreter:
             case "checkpoint":
                 await anyio.lowlevel.checkpoint()
             case _:
-                raise (BugError if node.kind == "bug" else RefusedError)(node.label)
+                raise RAISED[node.kind](node.label)
 
     async def _branch(self, node: Statement) -> None:
         if node.kind == "asyncio group":
@@ -193,8 +214,12 @@ class Interpreter:
         elif node.kind == "saga":
             async with self._operations.saga() as saga:
                 self._sagas |= {each.label: saga for each in declarations(body)}
-                with self._recording(node, "left the body"):
-                    await self.block(body)
+                try:
+                    with self._recording(node, "left the body"):
+                        await self.block(body)
+                except BaseException:
+                    self.failed_sagas.add(saga)
+                    raise
         else:
             await asyncio.create_task(self.block(body))
 
@@ -218,13 +243,25 @@ class Interpreter:
             except* RefusedError:
                 await self.block(handler)
 
+    async def _catch_all(self, node: Statement) -> None:
+        for _ in range(2 if node.kind == "retry" else 1):
+            try:
+                await self.block(node.blocks[0])
+            except BaseException as error:
+                if node.kind == "convert":
+                    raise RefusedError(node.label) from error
+            else:
+                return
+
     async def _declare(self, node: Statement, body: Block, compensation: Block) -> None:
         await self.block(body)
         saga = self._sagas[node.label]
         self._record(node, "declared")
-        (saga.always if node.kind == "always" else saga.on_failure)(self._compensate, node, compensation)
+        self.pending.append((saga, node))
+        (saga.always if node.kind == "always" else saga.on_failure)(self._compensate, saga, node, compensation)
 
-    async def _compensate(self, node: Statement, compensation: Block) -> None:
+    async def _compensate(self, saga: Saga, node: Statement, compensation: Block) -> None:
+        self.pending.remove((saga, node))
         self._record(node, "compensating")
         with self._recording(node, "compensated"):
             await self._operation(node, "step", "undo", str(node.label))
@@ -330,6 +367,17 @@ def sagas(draw: st.DrawFn, *errors: Kind) -> Block:
     body = draw(_saga_bodies(draw(st.integers(1, 2)), ("step", "child", "sleep", "receive", *errors)))
     last = Statement(draw(st.sampled_from(("step", *errors))))
     return labelled((Statement("saga", ((*body, last),)),), count(1))
+
+
+@st.composite
+def handled_sagas(draw: st.DrawFn) -> Block:
+    """A saga that may raise any class of exception, inside handlers, timeouts and retry loops."""
+    block = draw(sagas(*draw(st.lists(st.sampled_from(list(RAISED)), min_size=1, max_size=2))))
+    kinds: list[Kind] = draw(st.lists(st.sampled_from((*HANDLERS, *TIMEOUTS, *CATCH_ALLS, "task")), max_size=2))
+    for kind in (*kinds, draw(st.sampled_from(CATCH_ALLS))):
+        handlers = [[node("step")]] if kind in HANDLERS else []
+        block = (node(kind, block, *handlers, seconds=draw(seconds) if kind in TIMEOUTS else 0),)
+    return labelled(block, count(1))
 
 
 @st.composite

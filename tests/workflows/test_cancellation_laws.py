@@ -1,6 +1,6 @@
 """Laws of cancellation and compensation that hold for all generated workflows (F5, F6, F7, F10).
 
-Each example runs once with its inputs, and then again for each entry of its journal, with a ``cancel()`` after that entry.
+Most examples run once with their inputs, and then again for each entry of the journal, with a ``cancel()`` after that entry.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from tests.workflows.programs import (
     Statement,
     What,
     declarations,
+    handled_sagas,
     labelled,
     nests,
     node,
@@ -35,6 +36,7 @@ from tests.workflows.programs import (
 many = settings(max_examples=max(settings().max_examples, 200), report_multiple_bugs=False)
 some = settings(many, max_examples=many.max_examples // 4)
 outcomes = st.lists(inputs.filter(lambda each: each.action != "cancel"), min_size=6, max_size=12)
+outages = st.lists(inputs | st.just(Input(action="last attempt")), min_size=2, max_size=8)
 
 STEP, RECEIVE = node("step"), node("receive")
 FIRST, SECOND, THIRD, CANCEL = Input(0), Input(1), Input(2), Input(action="cancel")
@@ -160,6 +162,32 @@ def test_bug_starts_no_compensation(program: Block, happenings: list[Input]) -> 
     for variant in with_cancel_at_each_point(program, happenings):
         note(repr((program, [tuple(each) for each in variant])))
         run_with_bugs(program, variant)
+
+
+@pytest.mark.extended
+@many
+@given(handled_sagas(), outcomes | outages)
+def test_no_workflow_ends_with_a_due_compensation(program: Block, happenings: list[Input]) -> None:
+    """F6."""
+    with started(program) as driver:
+        for happening in until_the_end(driver, happenings):
+            driver.take(happening)
+        interpreter = driver.interpreter
+        due = [each for saga, each in interpreter.pending if each.kind == "always" or saga in interpreter.failed_sagas]
+        assert driver.execution.pause is not None or not due
+
+
+@pytest.mark.extended
+@many
+@given(handled_sagas(), outages)
+def test_step_after_a_compensation_has_its_effect(program: Block, happenings: list[Input]) -> None:
+    """F8: a service ignores a call id that it has seen before, even if that call was undone."""
+    with started(program) as driver:
+        for happening in until_the_end(driver, happenings):
+            driver.take(happening)
+        journal = driver.execution.journal
+        call_ids = [journal.call_id(number) for number in journal.operations]
+        assert len(set(call_ids)) == len(call_ids)
 
 
 # --- Steps after a cancellation -----------------------------------------------------------------------------------------

@@ -315,8 +315,8 @@ async def test_cancelled_step_that_still_has_a_result_returns_it(office: Office)
 
 
 @long_on_asyncio
-async def test_step_that_repeats_a_cancelled_one_keeps_its_call_id(office: Office) -> None:
-    """F1: the first one may have had its effect."""
+async def test_step_that_repeats_a_cancelled_one_has_its_own_call_id(office: Office) -> None:
+    """F8: a saga may have undone the first one."""
 
     async def script(job: Job) -> None:
         for _ in range(2):
@@ -324,6 +324,21 @@ async def test_step_that_repeats_a_cancelled_one_keeps_its_call_id(office: Offic
                 await job.act("hang")
 
     await office.run(script, hang=hang)
+    assert len(set(office.plan.call_ids)) == 2
+
+
+@long_on_asyncio
+async def test_cancelled_step_that_a_replay_requests_again_keeps_its_call_id(office: Office) -> None:
+    """F8: the correction removes the timeout."""
+
+    async def script(job: Job) -> None:
+        with anyio.fail_after(1):
+            await job.act("charge")
+
+    await office.start(script, charge=hang)
+    await office.reason()
+    office.plan.actions.clear()
+    await office.correct(lambda job: job.act("charge"))
     assert office.plan.call_ids == [office.plan.call_ids[0]] * 2
 
 

@@ -265,6 +265,17 @@ async def test_running_sleep_keeps_its_end_after_a_deploy(office: Office, old: S
     assert (await office.job.status(), office.plan.attempts) == ("completed", ["welcome", "charge"])
 
 
+@pytest.mark.parametrize(("days", "warnings"), [((1, 1), 0), ((30, 31), 1)], ids=["same", "changed"])
+async def test_running_sleep_with_another_length_warns_once(
+    office: Office, caplog: pytest.LogCaptureFixture, days: tuple[int, ...], warnings: int
+) -> None:
+    """F8."""
+    await office.start(trial(None, DAY))
+    for each in days:
+        await office.replay(trial(None, each * DAY))
+    assert len((await office.job.info()).warnings) == caplog.text.count("sleep of 86400 s keeps its end") == warnings
+
+
 async def test_deploy_that_removes_a_running_sleep_pauses(office: Office) -> None:
     """F8."""
     await office.start(trial(None, DAY))

@@ -10,7 +10,7 @@ from typing import Any
 import anyio
 import pytest
 
-from casty_trio import Saga
+from casty_trio import ApplicationError, Saga, StepFailedError
 from tests.event_loops import long_on_asyncio
 from tests.workflows.jobs import DAY, DeclinedError, Job, Office, Script, decline, fail, take_a_while, wait_for_approval
 
@@ -130,6 +130,128 @@ async def test_compensation_that_is_declared_after_the_failure_runs(office: Offi
     with pytest.raises(DeclinedError):
         await office.run(script, charge=take_a_while)
     assert office.plan.attempts == ["charge", "refund"]
+
+
+async def fail_beside_a_saga(job: Job) -> None:
+    async with asyncio.TaskGroup() as group:
+        group.create_task(directly(in_a_saga(wait_for_approval)(job)))
+        await anyio.sleep(1)
+        await fail(job)
+
+
+async def declare_after_a_bug(job: Job) -> None:
+    async def buy() -> None:
+        await anyio.sleep(1)
+        saga.on_failure(job.act, "refund")
+
+    async with job.ctx.saga() as saga:
+        await asyncio.gather(buy(), fail(job))
+
+
+def ignoring_errors(work: Script) -> Script:
+    async def script(job: Job) -> None:
+        with suppress(Exception):
+            await work(job)
+        await anyio.sleep(2)
+
+    return script
+
+
+@pytest.mark.parametrize(
+    "work",
+    [in_a_saga(fail), in_a_saga(fail_beside_a_saga), in_a_saga(decline, refund=fail), declare_after_a_bug],
+    ids=["block", "group", "compensation", "late declaration"],
+)
+async def test_bug_in_a_saga_pauses_although_run_catches_it(office: Office, work: Script) -> None:
+    """F6."""
+    await office.start(ignoring_errors(work))
+    reason = await office.reason()
+    assert ("no route" in reason, "ApplicationError" in reason, office.plan.attempts) == (True, True, [])
+
+
+async def test_run_catches_any_error_of_a_saga_without_compensations(office: Office) -> None:
+    async def work(job: Job) -> None:
+        async with job.ctx.saga():
+            await fail(job)
+
+    assert await office.run(ignoring_errors(work)) is None
+
+
+async def directly(work: Awaitable[object]) -> None:
+    await work
+
+
+async def asyncio_timeout(work: Awaitable[object]) -> None:
+    async with asyncio.timeout(1):
+        await work
+
+
+async def fail_after(work: Awaitable[object]) -> None:
+    with anyio.fail_after(1):
+        await work
+
+
+async def wait_for(work: Awaitable[object]) -> None:
+    await asyncio.wait_for(work, 1)
+
+
+async def beside_a_sleep(work: Awaitable[object]) -> None:
+    async with anyio.create_task_group() as group:
+        group.start_soon(directly, work)
+        await anyio.sleep(DAY)
+
+
+Timeout = Callable[[Awaitable[object]], Awaitable[None]]
+
+TIMED_SAGAS: dict[str, Callable[[Timeout, Job], Awaitable[object]]] = {
+    "inside": lambda timeout, job: in_a_saga(lambda _: timeout(anyio.sleep(DAY)))(job),
+    "in a task inside": lambda timeout, job: in_a_saga(lambda _: beside_a_sleep(timeout(anyio.sleep(DAY))))(job),
+    "around": lambda timeout, job: timeout(in_a_saga(wait_for_approval)(job)),
+    "around, in a task": lambda timeout, job: beside_a_sleep(timeout(in_a_saga(wait_for_approval)(job))),
+    "around its group": lambda timeout, job: timeout(beside_a_sleep(in_a_saga(wait_for_approval)(job))),
+    "around its gather": lambda timeout, job: timeout(job.ctx.gather(in_a_saga(wait_for_approval)(job))),
+}
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("place", TIMED_SAGAS)
+@pytest.mark.parametrize("timeout", [asyncio_timeout, fail_after, wait_for])
+async def test_compensated_timeout_fails_the_workflow(office: Office, timeout: Timeout, place: str) -> None:
+    """F6."""
+    with pytest.raises(ApplicationError, match="timed out"):
+        await office.run(lambda job: TIMED_SAGAS[place](timeout, job))
+    assert (await office.job.status(), office.plan.attempts) == ("failed", UNDONE)
+
+
+@pytest.mark.parametrize("place", ["inside", "around"])
+async def test_timeout_pauses_if_the_saga_has_compensated_for_an_earlier_one(office: Office, place: str) -> None:
+    """F6, F7."""
+
+    async def script(job: Job) -> None:
+        with suppress(TimeoutError):
+            await TIMED_SAGAS[place](asyncio_timeout, job)
+        await asyncio_timeout(anyio.sleep(DAY))
+
+    await office.start(script)
+    assert "TimeoutError" in await office.reason()
+
+
+async def test_step_has_its_effect_again_after_its_compensation(office: Office) -> None:
+    """F8: the attempts of one call have one effect."""
+
+    async def book(job: Job) -> None:
+        await job.ledger.add("booked")
+        await fail(job)
+
+    async def script(job: Job) -> None:
+        for _ in range(2):
+            with suppress(StepFailedError):
+                async with job.ctx.saga() as saga:
+                    saga.on_failure(job.ledger.add, "released")
+                    await job.risk("book")
+
+    await office.run(script, book=book)
+    assert await office.ledger.read() == ["booked", "released"] * 2
 
 
 async def declare_outside_the_block(job: Job) -> None:

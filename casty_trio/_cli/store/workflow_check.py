@@ -28,7 +28,7 @@ from casty_trio._node.monitoring.stored_workflows import StoredWorkflows, split_
 from casty_trio._stores.runs.records import RunRow
 from casty_trio._stores.state_store import StateStore
 from casty_trio._wire.serialization.types.message_types import signature_of
-from casty_trio._workflows.deploy_check import pause_after_replay, pause_at_start
+from casty_trio._workflows.deploy_check import Forecast, forecast_replay, pause_at_start
 from casty_trio._workflows.records import UNFINISHED, RunStart, decode_record
 from casty_trio._workflows.workflow import is_workflow, workflow_class
 from casty_trio._workflows.workflow_type import WorkflowType, workflow_type_of
@@ -63,6 +63,14 @@ class Finding(NamedTuple):
     remedy: str
 
 
+class ReplayWarning(NamedTuple):
+    """A warning that a stored workflow would get with the new code. The workflow would continue."""
+
+    type: str
+    id: str
+    warning: str
+
+
 @dataclass
 class _CheckedType:
     """A workflow class to check. ``used`` collects the constructor parameters that a replay needed, but had no value for."""
@@ -76,15 +84,18 @@ def _check(options: argparse.Namespace, env: Env) -> int:
     program = _Program(offline_gateway(env))
     for name in options.program:
         program.add(name)
-    checked, findings = use_store(options, partial(_replay_all, program))
+    checked, findings, warnings = use_store(options, partial(_replay_all, program))
     if options.json:
-        write_json({"checked": checked, "workflows": [each._asdict() for each in findings]})
+        workflows = [each._asdict() for each in findings]
+        write_json({"checked": checked, "workflows": workflows, "warnings": [each._asdict() for each in warnings]})
         return int(bool(findings))
     width = terminal_width()
     for each in findings:
         write_lines([printable(f"{each.type}/{each.id}") + " (paused already)" * (each.status == "paused")])
         cause = each.reason.removesuffix(each.remedy).rstrip()
         write_lines([*wrapped_lines("  reason  ", cause, width), *wrapped_lines("  remedy  ", each.remedy, width), ""])
+    for name, workflow_id, warning in warnings:
+        write_lines([printable(f"{name}/{workflow_id}"), *wrapped_lines("  warning  ", warning, width), ""])
     for name, total in checked.items():
         continuing = total - sum(each.type == name for each in findings)
         summary = f"{continuing:,} of {count(total, 'unfinished workflow')} would continue"
@@ -92,40 +103,43 @@ def _check(options: argparse.Namespace, env: Env) -> int:
     return int(bool(findings))
 
 
-async def _replay_all(program: _Program, store: StateStore) -> tuple[dict[str, int], list[Finding]]:
+async def _replay_all(program: _Program, store: StateStore) -> tuple[dict[str, int], list[Finding], list[ReplayWarning]]:
     """Replay the unfinished workflows of a store with the classes of ``program``.
 
-    Returns how many were replayed of each type, and the workflows that would pause or cannot be checked.
+    Returns how many were replayed of each type, the workflows that would pause or cannot be checked, and the warnings.
     """
     stored = StoredWorkflows(store.runs)
     checked = dict.fromkeys(program.types, 0)
     findings = list[Finding]()
+    warnings = list[ReplayWarning]()
 
-    async def pause_of(each: _CheckedType, row: RunRow) -> str:
+    async def forecast(each: _CheckedType, row: RunRow) -> Forecast:
         try:
             if not row.entries:
-                return pause_at_start(each.workflow, decode_record(RunStart, row.start))
+                return Forecast(pause_at_start(each.workflow, decode_record(RunStart, row.start)))
             entries = await stored.journal(row)
         except DecodeError as error:
-            return str(error)
+            return Forecast(str(error))
         if len(entries) < row.entries:  # it has ended, and was deleted or replaced between the reads
-            return ""
-        return pause_after_replay(each.workflow, each.construct, program.gateway, row.id, row.run_id, entries)
+            return Forecast()
+        return forecast_replay(each.workflow, each.construct, program.gateway, row.id, row.run_id, entries)
 
     async def check(each: _CheckedType, rows: list[RunRow]) -> None:
         for row in rows:
             checked[row.kind] += 1
             each.used.clear()
-            reason = await pause_of(each, row)
+            reason, lines = await forecast(each, row)
             if each.used:  # also if run has caught the error, because it may then have taken another way
                 reason = f"cannot be checked, because the replay uses the argument {each.used[0]!r} of the constructor"
                 findings.append(Finding(row.kind, row.id, row.status, reason, PASS_ARGUMENTS))
             elif reason:
                 findings.append(Finding(row.kind, row.id, row.status, reason, split_remedy(reason)[1]))
+            else:
+                warnings.extend(ReplayWarning(row.kind, row.id, line) for line in lines)
 
     for name, each in program.types.items():
         await stored.visit(name, partial(check, each), UNFINISHED)
-    return checked, findings
+    return checked, findings, warnings
 
 
 class _Program:

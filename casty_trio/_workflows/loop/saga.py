@@ -42,11 +42,14 @@ class _Block(Enum):
 class Saga:
     """The compensations of one ``async with self.ctx.saga()`` block.
 
-    They run when the block ends, the newest first, in a task that no cancellation reaches. They do not run for a bug, or
+    They run when the block ends, the newest first, in a task that no cancellation reaches. They do not run
     when the workflow leaves the memory. One that is declared after the end of its block runs immediately, if it applies.
 
     If a compensation raises an `ApplicationError` or a `TimeoutError`, the others still run. Then the block raises that
-    error, or an `ExceptionGroup` of several. Any other exception is raised immediately.
+    error, or an `ExceptionGroup` of several.
+
+    Any other exception is a bug, in a compensation and in a block that has declared one. It pauses the workflow right there,
+    even if ``run`` would catch it. So turn an expected error into an `ApplicationError` inside the block.
 
     Examples:
         >>> async with self.ctx.saga() as saga:
@@ -60,6 +63,7 @@ class Saga:
         self._block = _Block.NEW
         self._declared: list[tuple[Callable[[], Awaitable[object]], bool]] = []
         self._is_nested = False
+        self._bug: BaseException | None = None
 
     def on_failure(self, function: Callable[P, Awaitable[object]], /, *args: P.args, **kwargs: P.kwargs) -> None:
         """Declare a call for the case that the block ends with an `ApplicationError`, a `TimeoutError` or a cancellation.
@@ -100,6 +104,7 @@ class Saga:
     ) -> None:
         in_saga.set(self._is_nested)
         self._block = _Block.SUCCEEDED if error is None else _Block.FAILED if _is_failure(error) else _Block.HAS_BUG
+        self._bug = error if self._block is _Block.HAS_BUG else None
         if not (due := self._take_due()):
             return
         if self._loop.is_closing:
@@ -111,6 +116,9 @@ class Saga:
         task.add_done_callback(outcome.set)
         await outcome.wait(on_cancel=lambda: None)
         task.result()
+        for each in leaf_errors(error):
+            self._loop.compensated[id(each)] = each
+            self._loop.has_compensated_cancellation |= isinstance(each, CancelledError)
 
     def _declare(
         self, function: Callable[..., Awaitable[object]], args: tuple[object, ...], kwargs: dict[str, object], always: bool
@@ -127,9 +135,20 @@ class Saga:
             self._start(due)
 
     def _take_due(self) -> list[Callable[[], Awaitable[object]]]:
+        if self._bug is not None and self._declared:
+            self._pause(self._bug)
         due = [call for call, always in reversed(self._declared) if always or self._block is _Block.FAILED]
         self._declared.clear()
         return [] if self._block is _Block.HAS_BUG else due
+
+    def _pause(self, bug: BaseException) -> None:
+        """Pause the workflow here. Otherwise, ``run`` could catch ``bug``, and end without the compensations."""
+        loop = self._loop
+        if loop.mistake is None and loop.saga_bug is None:
+            loop.saga_bug = bug
+        # An unloading workflow has to end all its tasks (F5), and Ctrl-C has to reach the program.
+        if not (loop.is_closing or isinstance(bug, KeyboardInterrupt)):
+            loop.refuse("a bug has interrupted a saga")
 
     def _start(self, calls: list[Callable[[], Awaitable[object]]]) -> WorkflowTask[None]:
         # A shield of anyio is not enough: `asyncio.gather`, `TaskGroup` and `timeout` cancel through it.
@@ -147,13 +166,29 @@ class Saga:
                 if self._loop.is_closing:
                     raise
                 self._loop.refuse("a compensation has raised CancelledError: it must not await a task that was cancelled")
-            except Exception as error:
-                if not _is_failure(error):
-                    raise  # the corrected code continues here, so the order stays
+            except BaseException as error:
+                if not (isinstance(error, Exception) and _is_failure(error)):
+                    self._pause(error)  # the corrected code continues here, so the order stays
+                    raise
                 self._loop.warn(f"a compensation has failed with {describe_error(error)}")
                 errors.append(error)
         if errors:
             raise errors[0] if len(errors) == 1 else ExceptionGroup("several compensations have failed", errors)
+
+
+def is_compensated_timeout(loop: WorkflowLoop, error: BaseException) -> bool:
+    """Whether ``error`` is a timeout for which a saga has compensated, or a group with such a timeout and no bug."""
+    timeouts = [each for each in leaf_errors(error) if isinstance(each, TimeoutError)]
+    return _is_failure(error) and any(_has_compensated(loop, each) for each in timeouts)
+
+
+def _has_compensated(loop: WorkflowLoop, timeout: TimeoutError) -> bool:
+    # A timeout around a saga reaches it as a cancellation, which then becomes the cause of the `TimeoutError`.
+    causes = list(leaf_errors(timeout.__cause__ or timeout.__context__))
+    if any(id(each) in loop.compensated and not isinstance(each, ApplicationError) for each in (timeout, *causes)):
+        return True
+    # Each task gets its own `CancelledError`. So only the order of events links the timeout to a saga in another task.
+    return loop.has_compensated_cancellation and any(isinstance(each, CancelledError) for each in causes)
 
 
 def _is_failure(error: BaseException) -> bool:

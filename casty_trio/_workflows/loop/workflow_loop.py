@@ -149,6 +149,9 @@ class WorkflowLoop(EventLoop):
         host_exception: the exception that the caller of `run` is handling. ``sys.exception`` shows it to the tasks, too.
         warnings: the warnings that the owner has not taken yet.
         is_closing: whether a cancellation ends each wait immediately, and starts no compensation.
+        saga_bug: the first exception that has kept a saga from running its compensations. The owner pauses for it.
+        compensated: the exceptions for which sagas have compensated, by their ids.
+        has_compensated_cancellation: whether a saga has compensated for a cancellation since the last timer fired.
     """
 
     def __init__(self, now: float, seed: int = 0, check_new_task: Callable[[WorkflowLoop], None] | None = None) -> None:
@@ -164,6 +167,9 @@ class WorkflowLoop(EventLoop):
         self.host_exception: BaseException | None = None
         self.warnings: dict[str, None] = {}
         self.is_closing: bool = False
+        self.saga_bug: BaseException | None = None
+        self.compensated: dict[int, BaseException] = {}
+        self.has_compensated_cancellation: bool = False
         self._check_new_task = check_new_task
         self._ready: list[Handle] = []
         self._parked: list[Handle] = []
@@ -219,6 +225,7 @@ class WorkflowLoop(EventLoop):
 
     def fire(self, handles: Iterable[Handle]) -> None:
         """Fire some timers, even if the clock has not reached their deadlines. Call it inside `run`."""
+        self.has_compensated_cancellation = False
         for handle in handles:
             self.timers.remove(handle)
             if handle.deadline > self.now and isinstance(handle.owner, anyio.CancelScope):  # it would look at the clock
@@ -237,6 +244,8 @@ class WorkflowLoop(EventLoop):
             self.run(partial(self._finalize_task, task))
         for collection in (self.tasks, self.failed_tasks, self.cancel_causes, self._deliveries, self._ready, self._parked):
             collection.clear()
+        self.compensated = {}
+        self.saga_bug = None
         self.mistake = None
 
     def _finalize_task(self, task: WorkflowTask[Any]) -> None:

@@ -47,13 +47,13 @@ from casty_trio._workflows.loop.cancellation import (
     run_in_scope,
     warn_of_handler,
 )
-from casty_trio._workflows.loop.saga import in_compensation, in_saga
+from casty_trio._workflows.loop.saga import in_compensation, in_saga, is_compensated_timeout
 from casty_trio._workflows.loop.workflow_loop import CancelledError, LoopMistake, WorkflowLoop, WorkflowTask
 from casty_trio._workflows.records import CANCELLED, JournalEntry, Operation, OperationKind, cancelled, decode_error
 from casty_trio._workflows.replay.matching import Arguments, StoredOperations, is_retired
 from casty_trio._workflows.replay.waits import StoredWaits
 from casty_trio._workflows.steps.decorator import encode_error
-from casty_trio.errors import ApplicationError, CastyError, EncodeError, StepFailedError, UsageError
+from casty_trio.errors import ApplicationError, CastyError, EncodeError, UsageError
 
 MAX_SKIPPED: Final = 100
 """The maximum number of timers that a replay fires early to reach one stored operation.
@@ -65,6 +65,11 @@ REMEDY: Final = (
     "If a deploy has changed run, put the change under 'if self.ctx.patched(\"name\")', name a removed step in retired=, or "
     "roll back. Otherwise, take the time and random values from self.ctx, and sort sets. If only arguments differ, "
     "resume(accept_stored=True) keeps the stored results. resume(force=True) runs whatever the journal lacks"
+)
+
+SAGA_REMEDY: Final = (
+    "A saga does not compensate for that, so run cannot catch it. If it is expected, raise an ApplicationError instead, "
+    "inside the saga"
 )
 
 TRIO_ERRORS: Final = re.compile(
@@ -118,6 +123,7 @@ class Request:
         work: tells the worker how to perform it. The execution does not look at it.
         target: the type and the id of a child; the id is empty if it is derived.
         number: the number of its `Operation`; 0 until it is stored or found.
+        repeats: the number of the cancelled step whose call id it keeps, because a replay requests it again; usually 0.
         cancels: how often it was asked to end: by the cancellation of its task, and by its deadline.
         is_interrupted: whether the cancellation of its task has done so.
         is_compensation: whether a saga runs it.
@@ -130,6 +136,7 @@ class Request:
     target: tuple[str, str] | None = None
     number: int = 0
     after: int = 0
+    repeats: int = 0
     cancels: int = 0
     is_interrupted: bool = False
     is_compensation: bool = False
@@ -187,7 +194,6 @@ class Execution:
         self._deliverable: list[tuple[int, int]] = []  # a heap of (order, number) for those outcomes whose tasks wait
         self._patches: dict[str, bool] = {}
         self._new_patches: list[str] = []
-        self._in_doubt: dict[tuple[str, bytes], list[int]] = {}  # steps that have ended with an unknown outcome
         self._applied = 0
         self._seen = 0  # the number of entries that an earlier execution has applied
         self._has_skipped = False
@@ -259,6 +265,7 @@ class Execution:
                 self._skip_waits(partial(self._misses_one_of, opened))
             if position == self._seen and not (force or is_new):
                 self._check_timers(entry)
+                self._warn_of_resized_sleep()
                 self._checked_failures = len(self.loop.failed_tasks)
                 self.loop.cancel_causes.clear()
             yield
@@ -317,7 +324,8 @@ class Execution:
         for number in numbers:
             request = self.open.pop(number)
             _ = self._early.pop(number)
-            self._mark_in_doubt(request)
+            if request.kind == "step":  # it is still the same call, and may have had its effect
+                request.repeats = self.journal.operations[number].repeats or number
             request.number = 0
             request.after = number
             self._fresh[request] = None
@@ -340,6 +348,15 @@ class Execution:
         over = {each.due for each in self.journal.entries[self._seen :] if each.kind == "timer"}
         if lost := [each for each in self.waits.lost() if has_moved_on or not (each.is_timeout or each.end in over)]:
             self._pause_for_difference(f"waits for a timer of {lost[0].length:.10g} s")
+
+    def _warn_of_resized_sleep(self) -> None:
+        # The new length is left out: it may differ in each replay, and only an equal warning is not repeated.
+        if (wait := self.waits.resized_sleep()) is not None:
+            warning = (
+                f"a running sleep of {wait.length:.10g} s keeps its end, although run now gives it another length. If a "
+                "deploy has removed or added a sleep there, put that change under 'if self.ctx.patched(\"name\")'"
+            )
+            self.warnings[warning] = None
 
     def _pause_for_difference(self, stored: str) -> None:
         """Pause because the replay differs from the journal. ``stored`` completes the sentence "its journal ..."."""
@@ -411,21 +428,10 @@ class Execution:
         request, (_, entry) = self.open.pop(number), self._early.pop(number)
         self.cancelled.pop(request, None)
         is_cancelled = entry.kind == "cancelled" or (entry.error is not None and entry.error.classes == CANCELLED)
-        if is_cancelled or (entry.error is not None and entry.error.classes[0] == wire_name(StepFailedError)):
-            self._mark_in_doubt(request)
         if is_cancelled and request.is_interrupted:
             request.outcome.abort()
         else:
             request.outcome.set(entry)
-
-    def _mark_in_doubt(self, request: Request) -> None:
-        """Record that a step may or may not have had its effect.
-
-        The next step with the same name and arguments reuses its call id.
-        """
-        if request.kind == "step":
-            first = self.journal.operations[request.number].repeats or request.number
-            self._in_doubt.setdefault((request.name, request.arguments.key), []).append(first)
 
     def _settle(self, change: Callable[[], object] | None) -> None:
         """Let the tasks of ``run`` run, and deliver stored outcomes to them, until all of them are blocked.
@@ -468,9 +474,6 @@ class Execution:
                 self.wanted[request] = None
                 continue
             request.number, self.open[operation.number] = operation.number, request
-            in_doubt = self._in_doubt.get((request.name, request.arguments.key), []) if operation.repeats else []
-            if operation.repeats in in_doubt:
-                in_doubt.remove(operation.repeats)
             if self.phase is RUNNING and operation.number in self.journal.open:
                 self.found_late.append(request)
             self._offer(operation.number)
@@ -483,7 +486,9 @@ class Execution:
         """
         loop = self.loop
         task = self._task
-        if loop.mistake is not None:
+        if loop.saga_bug is not None:
+            self._set_pause(PauseReason(f"{_pause_for(loop.saga_bug).reason}. {SAGA_REMEDY}", loop.saga_bug))
+        elif loop.mistake is not None:
             self._set_pause(_pause_for(loop.mistake))
         elif task is not None and task.done() and not self._is_finishing:
             self._is_finishing = True
@@ -531,7 +536,10 @@ class Execution:
         assert self._scope is not None
         if self._scope.cancel_called and all(isinstance(each, CancelledError) for each in leaf_errors(error)):
             return End("cancelled", cancelled("the workflow was cancelled"))
-        if (application_error := application_error_in(error)) is None:
+        application_error = application_error_in(error)
+        if is_compensated_timeout(self.loop, error):  # the work is undone, so corrected code could not continue it
+            application_error = ApplicationError(f"run has timed out, and its saga has compensated: {describe_error(error)}")
+        if application_error is None:
             return _pause_for(error)
         try:
             return End("failed", encode_error(self._errors, application_error), describe_error(application_error), error)
@@ -618,10 +626,8 @@ class Execution:
         journal = self.journal
         opened = self.open_patches(at)
         for request, stored_form in zip(self.wanted, stored_forms, strict=True):
-            in_doubt = self._in_doubt.get((request.name, request.arguments.key)) if self._in_doubt else None
             number = len(journal.operations) + 1
-            repeats = in_doubt.pop(0) if in_doubt else 0
-            new = partial(Operation, number, request.kind, request.name, *stored_form, request.after, repeats)
+            new = partial(Operation, number, request.kind, request.name, *stored_form, request.after, request.repeats)
             target = request.target and (
                 request.target[0],
                 request.target[1] or child_id(number, journal.next_call_id(new())),

@@ -6,8 +6,8 @@ A wait has no name, because `anyio.sleep` cannot pass one. A timer is the stored
 2. the same start and position, if as many waits have started then as before, and none has changed its position; or else
 3. the same length, if there is only one such timer and one such wait.
 
-By rule 2, a sleep that a deploy has put before a running one takes over its end. That shows only when a new sleep has the
-stored length, and `StoredWaits.repeated` reports it.
+By rule 2, another sleep in the place of a running one takes over its end. That looks like a new length, so it gives only a
+warning (`StoredWaits.resized_sleep`). If a later sleep has the stored length, the workflow pauses (`StoredWaits.repeated`).
 """
 
 from __future__ import annotations
@@ -113,6 +113,11 @@ class StoredWaits:
     def lost(self) -> list[Wait]:
         """Return the running waits for which the replayed code does not wait."""
         return [*self._unfound.values(), *(self._found[number][0] for number in self._timers.ended)]
+
+    def resized_sleep(self) -> Wait | None:
+        """Return the running sleep that ends last among those to which the replayed code gives another length, if any."""
+        resized = [wait for wait, handle in self._found.values() if not wait.is_timeout and wait.length != handle.length]
+        return max(resized, key=attrgetter("end"), default=None)
 
     def added_sleep(self) -> Handle | None:
         """Return the earliest sleep that the journal does not have, if any."""
