@@ -1813,7 +1813,7 @@ MUTANTS += [
     _mutant(
         "F1-removed-simulated",
         "a step starts on a removed node",
-        SIMULATED_JOBS,
+        "sim/test_jobs.py::test_lone_node_that_is_replaced_during_a_pause_starts_no_step",
         ("StepAttempts._admit", "await self._node.wait_confirmed()", "None"),
     ),
     _mutant(
