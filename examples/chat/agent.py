@@ -4,6 +4,7 @@ import os
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Any, Literal
+from urllib.parse import quote
 
 import httpx2
 import pydantic_ai as ai
@@ -149,7 +150,7 @@ def create_agent(model: Model, services: httpx2.AsyncClient) -> ai.Agent[str]:
 
     async def refund() -> str:
         """Refunds the user's last order."""
-        headers = {"Idempotency-Key": current_workflow().call_id}  # the same in each attempt
+        headers = {"Idempotency-Key": quote(current_workflow().id)}  # one for each turn: the model may repeat a failed call
         return (await services.post("refund", headers=headers)).raise_for_status().text
 
     durability = CastyDurability[str](
