@@ -6,7 +6,6 @@ import re
 import threading  # noqa: TID251 - it starts no thread
 from collections.abc import Callable, Generator
 from contextlib import AbstractContextManager, contextmanager
-from dataclasses import FrozenInstanceError
 from typing import Final, cast
 
 import anyio
@@ -34,9 +33,6 @@ OPEN_SCOPE: Final = (
 )
 """A pattern for the errors about cancel scopes that end in the wrong order, and the note to add to these errors."""
 
-FROZEN_TRACEBACK: Final = ("cannot assign to field '__traceback__'",)
-"""The ``args`` of the error with which each ``@contextmanager`` replaces an exception that is a frozen dataclass."""
-
 
 def as_failure(error: BaseException) -> Exception | None:
     """Convert ``error``, which user code has raised, to an `Exception` that can be reported as a failure.
@@ -44,8 +40,6 @@ def as_failure(error: BaseException) -> Exception | None:
     An `Exception` is returned itself. The result is None if ``error`` cancels the current task or ends the process. Any
     other `BaseException` is wrapped in a `RuntimeError`.
     """
-    if isinstance(error, FrozenInstanceError) and error.args == FROZEN_TRACEBACK and error.__context__ is not None:
-        return as_failure(error.__context__)
     if isinstance(error, Exception):
         _add_advice(error)
         return error

@@ -93,6 +93,10 @@ class WorkflowCalls:
         request = Request("call", name, Arguments.of({"fingerprint": encode(digest.hex())}), command)
         return self.perform(f"{command.kind}.{command.action}", request, msgspec.msgpack.decode)
 
+    def warn(self, warning: str) -> None:
+        """Add a warning to the log and to ``info()``. A replay does not repeat it."""
+        self._execution.loop.warn(warning)
+
     def info(self, gateway: EntityGateway, kind: str, workflow_id: str) -> Coroutine[Any, Any, WorkflowInfo]:
         """Return the coroutine that reads the status of a workflow once. Replays get the same value."""
         with self.checking():

@@ -25,6 +25,11 @@ MAX_PRIORITY: Final = 2**31 - 1
 RETENTION_MARGIN: Final = 600.0
 """Seconds by which the retention must exceed the timeout of a start, so that a repetition still finds its run."""
 
+ID_IN_USE: Final = (
+    "the old run has not ended, and reuse_id=True does not wait for that: use one id for each version, with the same key= "
+    "in a queue with limit_per_key=1"
+)
+
 
 def start_command(
     options: WorkflowOptions,
@@ -94,8 +99,12 @@ def compared_fingerprint(command: RunCommand, arguments: object) -> bytes:
 
 
 def keyed(command: RunCommand, key: AskKey) -> RunCommand:
-    """Return a command that takes effect once, however many attempts of a step or a method send it with ``key`` (E2)."""
-    token = sha256("\0".join((command.kind, command.id, command.action, key.text)).encode()).hexdigest()[:32]
+    """Return a command that takes effect once, however many attempts of a step or a method send it with ``key`` (E2).
+
+    If it has had no effect, the store decides anew in another ``key.round``.
+    """
+    digest = sha256("\0".join((command.kind, command.id, command.action, key.text)).encode()).hexdigest()[:32]
+    token = f"{digest}#{key.round}"
     return replace(command, token=token, fingerprint=key.fingerprint, keep=min(key.keep, KEY_LIFETIME), message=key.message)
 
 

@@ -24,6 +24,7 @@ from casty_trio._durable.entities.gateway import EntityGateway
 from casty_trio._stores.runs.outbox import UNDELIVERABLE, decode_command
 from casty_trio._stores.runs.records import CommandResult, RunCommand, RunRow
 from casty_trio._stores.state_store import StateStore
+from casty_trio._workflows.commands import ID_IN_USE
 from casty_trio._workflows.worker.failure_reports import WorkflowFailureReporter
 from casty_trio.errors import StoreUnavailableError
 
@@ -88,10 +89,7 @@ def _why_ignored(command: RunCommand, result: CommandResult) -> str:
     """Return why the status of a workflow does not fit a command; empty if the sender has got what it wanted."""
     match command.action, result.verdict:
         case "start", "exists" if command.reuse_id:
-            return (
-                "the old run has not ended, and reuse_id=True does not wait for that: use one id for each version, with "
-                "the same key= in a queue with limit_per_key=1"
-            )
+            return ID_IN_USE
         case "retry", "exists":
             return "its status is neither failed nor cancelled: retry it only after such an end"
         case "resume", "ended":

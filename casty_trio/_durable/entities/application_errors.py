@@ -31,16 +31,22 @@ class ErrorCodec:
         self._classes: dict[str, type[ApplicationError]] = {}
 
     def encode(self, error: ApplicationError, mask: Callable[[str], str] = str) -> Raised:
-        """Encode an error. ``mask`` changes its message and the strings in its ``args``, but no attribute.
+        """Encode an error. ``mask`` changes its message and those of its ``args`` and attributes that are strings.
 
         Raises:
             EncodeError: one of its attributes cannot be sent.
         """
+
+        def masked(value: object) -> object:
+            return mask(value) if type(value) is str else value
+
         cls = type(error)
         classes = tuple(wire_name(each) for each in cls.__mro__ if issubclass(each, ApplicationError))
         try:
-            fields = {name: self._field(cls, name).encode(value, check=True) for name, value in fields_of(error).items()}
-            args = tuple(mask(each) if type(each) is str else each for each in error.args)
+            fields = {
+                name: self._field(cls, name).encode(masked(value), check=True) for name, value in fields_of(error).items()
+            }
+            args = tuple(map(masked, error.args))
             return Raised(classes, mask(error_message(error)), self._any.encode(args), fields)
         except EncodeError as problem:
             raise EncodeError(

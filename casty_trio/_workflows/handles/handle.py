@@ -23,6 +23,7 @@ from casty_trio._stores.runs.records import Action, RunCommand
 from casty_trio._stores.state_store import check_key
 from casty_trio._workflows.awaited_calls import ChildType, calls_of_run
 from casty_trio._workflows.commands import (
+    ID_IN_USE,
     compared_fingerprint,
     error_of,
     keyed,
@@ -96,6 +97,8 @@ class RunHandle(WorkflowHandle[A, R], ProxyWrapper):
         """Like `start`, but return the id of the workflow that does the work. With ``unique``, that may be another one."""
         with self._span("start"):
             effect = await self._apply(self._start(argument, options), [argument])
+        if not effect and options.get("reuse_id"):  # the id alone does not tell the caller
+            self._warn(f"start of the workflow {self._name} has had no effect, because {ID_IN_USE}")
         return effect if isinstance(effect, str) else self._id
 
     async def send(self, message: object, /) -> None:
@@ -172,6 +175,13 @@ class RunHandle(WorkflowHandle[A, R], ProxyWrapper):
     @property
     def _name(self) -> str:
         return f"{self._kind}/{self._id}"
+
+    def _warn(self, warning: str) -> None:
+        runtime = self.gateway.runtime
+        if (calls := calls_of_run()) is not None:
+            calls.warn(warning)
+        elif runtime.repeat_log.allows("commands without an effect"):
+            runtime.log.warning("%s", warning)
 
     def _span(self, action: Action) -> AbstractContextManager[None]:
         tracer = self.gateway.runtime.tracer

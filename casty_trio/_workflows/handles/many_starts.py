@@ -57,7 +57,8 @@ def _repeatable_start(command: RunCommand, argument: object, env: Env) -> RunCom
     nested = method.nested
     number = nested.count(CalledMethod(command.kind, command.id, "start_many"))
     digest = compared_fingerprint(command, [argument])
-    return keyed(command, AskKey(f"start_many#{number}#{nested.call_id}", digest, nested.keep, nested.position))
+    new_round = int.from_bytes(env.token(4))  # so an item that has found its id in use is tried again
+    return keyed(command, AskKey(f"start_many#{number}#{nested.call_id}", digest, nested.keep, nested.position, new_round))
 
 
 def start_commands(

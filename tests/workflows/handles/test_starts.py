@@ -35,6 +35,24 @@ async def start_and_fail_once(is_batch: bool, reuse_id: bool) -> list[bool]:
     return results
 
 
+@job(attempts=50)
+async def start_when_free(is_batch: bool) -> None:
+    ctx = current_workflow()
+    if is_batch:
+        system = cast("ClusteredActorSystem", ctx.system)
+        [has_started] = await system.start_many(echo, [("1", echo.arguments(2))], reuse_id=True)
+    else:
+        has_started = await ctx.workflow(echo, "1").start(echo.arguments(2), reuse_id=True)
+    if not has_started:
+        raise ConnectionError
+
+
+class Reuser(Workflow[None, None]):
+    async def run(self, _: None) -> None:
+        await self.ctx.job(echo, id="1", reuse_id=True).start(2)
+        await self.ctx.sleep(1)
+
+
 @job
 def poll() -> None:
     ctx = current_workflow()
@@ -92,6 +110,29 @@ async def test_repeated_start_with_reuse_id_refuses_another_argument(node: TestS
     handle = await node.job(start_and_fail_once).start(is_batch, reuse_id=True)
     with pytest.raises(StepFailedError, match="KeyReusedError"):
         await handle.result()
+
+
+@pytest.mark.parametrize("is_batch", [False, True])
+async def test_next_attempt_starts_an_id_that_has_become_free(node: TestSystem, is_batch: bool) -> None:
+    """E2, J13."""
+    node.serve(start_when_free)
+    await node.job(echo, id="1", delay=5).start(1)
+    await (await node.job(start_when_free).start(is_batch)).result()
+    assert await node.workflow(echo, "1").result() == 2
+
+
+@pytest.mark.parametrize("is_in_run", [False, True])
+async def test_job_start_that_cannot_reuse_its_id_warns_once(
+    node: TestSystem, caplog: pytest.LogCaptureFixture, is_in_run: bool
+) -> None:
+    node.serve(Reuser)
+    await node.job(echo, id="1", delay=3600).start(1)
+    if is_in_run:
+        await node.workflow(Reuser, "1").start(None)
+        await node.workflow(Reuser, "1").result()
+    else:
+        await node.job(echo, id="1", reuse_id=True).start(2)
+    assert caplog.text.count("has had no effect") == 1
 
 
 @pytest.mark.parametrize("place", ["run", "step", "batch"])

@@ -132,34 +132,6 @@ async def test_huge_traceback_with_odd_characters_is_cut(office: Office) -> None
     assert 1_000 < len((await office.job.info()).traceback.encode()) < 8_100
 
 
-@dataclass(frozen=True)
-class FrozenError(Exception):
-    code: int
-
-
-@dataclass(frozen=True)
-class FrozenRefusalError(ApplicationError):
-    code: int
-
-
-@pytest.mark.parametrize(("cls", "status"), [(FrozenError, "paused"), (FrozenRefusalError, "failed")])
-async def test_frozen_exception_of_a_step_is_reported_as_itself(node: TestSystem, cls: type[Exception], status: str) -> None:
-    class Frozen(Workflow[None, None]):
-        @step(attempts=1)
-        def explode(self) -> None:
-            raise cls(7)
-
-        async def run(self, _: None) -> None:
-            await self.explode()
-
-    node.serve(Frozen)
-    await node.workflow(Frozen, "a").start(None)
-    await node.settle()
-    info = await node.workflow(Frozen, "a").info()
-    assert info.status == status
-    assert f"{cls.__name__}: 7" in info.reason
-
-
 @dataclass
 class Login:
     user: str

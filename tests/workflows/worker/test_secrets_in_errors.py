@@ -94,10 +94,7 @@ async def test_error_of_a_step_shows_no_secret_of_its_arguments(
     for handle in (node.workflow(Pauses, "a"), node.workflow(Fails, "a"), started):
         with pytest.raises((CastyError, ApplicationError)) as raised:
             await handle.result()
-        if isinstance(raised.value, RejectedError):
-            assert raised.value.key == TOKEN  # an attribute is data
-        else:
-            assert WORD not in f"{raised.value} {raised.value!r}"
+        assert WORD not in f"{raised.value} {raised.value!r} {vars(raised.value)}"
         info = await handle.info()
         assert f"{type(ERRORS[kind]('')).__name__}: " in info.reason
         assert "raise ERRORS[kind]" in info.traceback
