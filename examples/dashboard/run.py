@@ -3,7 +3,7 @@
     python examples/dashboard/run.py
     python examples/dashboard/run.py --incident stuck --incident failing
 
-It needs `pip install 'casty-trio[admin]'`.
+It needs `pip install '.[admin]'`.
 """
 
 import argparse

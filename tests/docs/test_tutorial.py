@@ -133,8 +133,8 @@ def test_commands_of_the_tutorial_print_the_documented_output(page: Path, tmp_pa
             assert reader.output_of(terminal).splitlines().count(line) == 1
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
-def test_tutorial_installs_extras_that_exist(page: Path) -> None:
+@pytest.mark.parametrize("page", [*PAGES, ROOT / "docs/how-to/use-django.md"], ids=lambda page: page.stem)
+def test_page_installs_extras_that_exist(page: Path) -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     [extras] = re.findall(r'pip install "/path/to/clone\[(.*?)\]"', page.read_text(encoding="utf-8"))
     assert set(extras.split(",")) <= set(project["optional-dependencies"])

@@ -39,7 +39,7 @@ def add_http_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--http", type=_address, metavar="HOST:PORT", help=served)
     token = f"file with the token of the dashboard (default: the variable {TOKEN_VARIABLE}; without one, a link is printed)"
     parser.add_argument("--http-token-file", type=Path, metavar="FILE", help=token)
-    actions = "let the dashboard and the JSON API retry and discard messages, resume and cancel workflows, and remove nodes"
+    actions = "let the dashboard and the JSON API retry, resume and cancel work, change queues, and remove nodes"
     parser.add_argument("--http-actions", action="store_true", help=actions)
 
 

@@ -12,7 +12,7 @@ import pytest
 from starlette.applications import Starlette
 from starlette.routing import Mount
 
-from casty_trio import Behaviors, web
+from casty_trio import Behaviors, Cron, Queue, job, web
 from casty_trio.errors import AskError
 from casty_trio.testing import TestSystem
 from tests.web.dashboard.program import HOSTILE_IDS, Note
@@ -178,6 +178,36 @@ async def test_pages_have_no_buttons_while_actions_are_off() -> None:
         await system.settle()
         for page in ("", "messages", "entity?type=Note&id=bob"):
             assert addresses(await http.get(page), "action") == {"search"}
+
+
+@job(queue=Queue(limit=1), attempts=1, schedule=Cron("0 3 1 1 *"))
+async def export() -> None:
+    raise ConnectionError
+
+
+@pytest.mark.parametrize("actions", [False, True])
+@pytest.mark.parametrize(
+    "page",
+    [
+        "workflows",
+        "entity?type=export&id=failed",
+        "entity?type=export&id=delayed",
+        "queues",
+        "schedules",
+        "messages",
+        "entity?type=Note&id=bob",
+    ],
+)
+async def test_page_has_its_buttons_or_names_the_option_for_them(page: str, actions: bool) -> None:
+    async with dashboard(actions=actions) as (system, http):
+        system.serve(export)
+        await system.job(export, id="failed").start()
+        await system.job(export, id="delayed", delay=3600).start()
+        await system.entity(Note, "ann").invite("bob")
+        await system.settle()
+        response = await http.get(page)
+    assert ('method="post"' in response.text) == actions
+    assert ("--http-actions" in words(response)) != actions
 
 
 async def test_a_wrong_address_gets_a_page_with_the_reason() -> None:
