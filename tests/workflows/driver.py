@@ -181,7 +181,7 @@ class Driver:
         if execution.pause is not None:
             entry.timers = -1
             return
-        entry.opened = tuple(execution.open_wanted(self.now, lambda _, call_id: call_id))
+        entry.opened = tuple(execution.open_wanted(list(execution.wanted), self.now, lambda _, call_id: call_id))
         execution.waits.write(entry)
 
     def snapshot(self) -> dict[str, object]:

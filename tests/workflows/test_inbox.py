@@ -8,7 +8,7 @@ from pathlib import Path
 import anyio
 import pytest
 
-from casty_trio import ClusteredActorSystem, Entity, Queue, Workflow
+from casty_trio import ClusteredActorSystem, Entity, Queue, Workflow, step
 from casty_trio._stores.runs.records import MAX_UNREAD
 from casty_trio._workflows.worker.store_clock import StoreClock
 from casty_trio.errors import WorkflowInboxFullError, WorkflowPausedError
@@ -86,6 +86,47 @@ async def test_run_empties_its_inbox_without_a_place_in_its_queue(office: Office
     monkeypatch.setattr(Batch, "has_bug", False)
     await batch.resume()
     assert await result_of(batch) == [0]
+
+
+class Review(Workflow[None, bool], queue=Queue(limit=1)):
+    has_bug = False
+
+    @step
+    async def remind(self) -> None:
+        pass
+
+    async def run(self, _: None) -> bool:
+        await self.ctx.receive(Close)
+        assert not self.has_bug
+        _, item = await self.ctx.gather(self.remind(), self.ctx.receive(Item, timeout=5))
+        await self.ctx.receive(Close)
+        return item is not None
+
+
+async def test_receive_gets_its_message_while_a_step_waits_for_a_place(
+    office: Office, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """F4."""
+    monkeypatch.setattr(Review, "has_bug", True)
+    office.node.serve(Review)
+    review = office.node.workflow(Review, "a")
+    other = office.node.workflow(Review, "takes the place")
+    await review.start()
+    await review.send(Close())
+    with pytest.raises(WorkflowPausedError):
+        await result_of(review)
+    await other.start()
+    await review.send(Item(0))
+    monkeypatch.setattr(Review, "has_bug", False)
+    await review.resume()
+    await anyio.sleep(10)
+    await review.send(Item(1))  # wakes it after the timeout
+    await anyio.sleep(1)
+    await other.cancel()
+    await anyio.sleep(10)
+    await office.node.restart_entities()
+    await review.send(Close())
+    assert await result_of(review)
 
 
 @pytest.mark.parametrize(("count", "size"), [(MAX_UNREAD + 10, 0), (8, 800_000)], ids=["many", "large"])

@@ -12,7 +12,18 @@ import pytest
 
 from casty_trio import ApplicationError, Saga, StepFailedError
 from tests.event_loops import long_on_asyncio
-from tests.workflows.jobs import DAY, DeclinedError, Job, Office, Script, decline, fail, take_a_while, wait_for_approval
+from tests.workflows.jobs import (
+    DAY,
+    DeclinedError,
+    Job,
+    Office,
+    Rejection,
+    Script,
+    decline,
+    fail,
+    take_a_while,
+    wait_for_approval,
+)
 
 pytestmark = [pytest.mark.anyio, long_on_asyncio]
 
@@ -210,6 +221,9 @@ TIMED_SAGAS: dict[str, Callable[[Timeout, Job], Awaitable[object]]] = {
     "around, in a task": lambda timeout, job: beside_a_sleep(timeout(in_a_saga(wait_for_approval)(job))),
     "around its group": lambda timeout, job: timeout(beside_a_sleep(in_a_saga(wait_for_approval)(job))),
     "around its gather": lambda timeout, job: timeout(job.ctx.gather(in_a_saga(wait_for_approval)(job))),
+    "ahead of its end": lambda timeout, job: timeout(
+        asyncio.gather(in_a_saga(wait_for_approval)(job), job.ctx.receive(Rejection))
+    ),
 }
 
 
@@ -221,6 +235,20 @@ async def test_compensated_timeout_fails_the_workflow(office: Office, timeout: T
     with pytest.raises(ApplicationError, match="timed out"):
         await office.run(lambda job: TIMED_SAGAS[place](timeout, job))
     assert (await office.job.status(), office.plan.attempts) == ("failed", UNDONE)
+
+
+async def test_timeout_that_leaves_run_during_a_compensation_lets_it_finish(office: Office) -> None:
+    """F6: `asyncio.gather` raises as soon as one of its branches has ended."""
+
+    async def branch(job: Job) -> None:
+        await job.ledger.add("slow", 2)
+        await anyio.sleep(DAY)
+
+    with pytest.raises(ApplicationError, match="timed out"):
+        await office.run(
+            lambda job: asyncio_timeout(asyncio.gather(in_a_saga(wait_for_approval)(job), branch(job))), unlock=take_a_while
+        )
+    assert office.plan.attempts == UNDONE
 
 
 @pytest.mark.parametrize("place", ["inside", "around"])

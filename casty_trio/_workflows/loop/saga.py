@@ -111,14 +111,15 @@ class Saga:
             if isinstance(error, Exception | None):
                 raise CancelledError  # the code after the block must not run as if the compensations had
             return
+        is_cancelled = any(isinstance(each, CancelledError) for each in leaf_errors(error))
+        self._loop.has_compensated_cancellation |= is_cancelled  # `asyncio.gather` does not wait for the compensations
         outcome = OperationWait(self._loop)
         task = self._start(due)
         task.add_done_callback(outcome.set)
         await outcome.wait(on_cancel=lambda: None)
         task.result()
-        for each in leaf_errors(error):
-            self._loop.compensated[id(each)] = each
-            self._loop.has_compensated_cancellation |= isinstance(each, CancelledError)
+        self._loop.compensated |= {id(each): each for each in leaf_errors(error) if not isinstance(each, ApplicationError)}
+        self._loop.has_compensated_cancellation |= is_cancelled  # again, because a timer may have fired meanwhile
 
     def _declare(
         self, function: Callable[..., Awaitable[object]], args: tuple[object, ...], kwargs: dict[str, object], always: bool
@@ -185,7 +186,7 @@ def is_compensated_timeout(loop: WorkflowLoop, error: BaseException) -> bool:
 def _has_compensated(loop: WorkflowLoop, timeout: TimeoutError) -> bool:
     # A timeout around a saga reaches it as a cancellation, which then becomes the cause of the `TimeoutError`.
     causes = list(leaf_errors(timeout.__cause__ or timeout.__context__))
-    if any(id(each) in loop.compensated and not isinstance(each, ApplicationError) for each in (timeout, *causes)):
+    if any(id(each) in loop.compensated for each in (timeout, *causes)):
         return True
     # Each task gets its own `CancelledError`. So only the order of events links the timeout to a saga in another task.
     return loop.has_compensated_cancellation and any(isinstance(each, CancelledError) for each in causes)

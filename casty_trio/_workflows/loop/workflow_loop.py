@@ -150,8 +150,8 @@ class WorkflowLoop(EventLoop):
         warnings: the warnings that the owner has not taken yet.
         is_closing: whether a cancellation ends each wait immediately, and starts no compensation.
         saga_bug: the first exception that has kept a saga from running its compensations. The owner pauses for it.
-        compensated: the exceptions for which sagas have compensated, by their ids.
-        has_compensated_cancellation: whether a saga has compensated for a cancellation since the last timer fired.
+        compensated: the timeouts and cancellations for which sagas have compensated, by their ids.
+        has_compensated_cancellation: whether a saga has begun or finished that for a cancellation since the last timer.
     """
 
     def __init__(self, now: float, seed: int = 0, check_new_task: Callable[[WorkflowLoop], None] | None = None) -> None:

@@ -613,19 +613,20 @@ class Execution:
             self._settle(lambda: [task.cancel() for task in self.loop.tasks if task.cancelling()])
         return self.pause
 
-    def open_wanted(self, at: float, child_id: Callable[[int, str], str]) -> list[Operation]:
-        """Turn the requests that are not stored yet into numbered operations of the journal, and return them.
+    def open_wanted(self, requests: list[Request], at: float, child_id: Callable[[int, str], str]) -> list[Operation]:
+        """Turn the new patches and some `wanted` ``requests`` into numbered operations of the journal, and return them.
 
         ``at`` is their start time. ``child_id`` derives the id of a child workflow from its number and its call id.
         """
         try:
-            stored_forms = [request.arguments.stored_form() for request in self.wanted]
+            stored_forms = [request.arguments.stored_form() for request in requests]
         except CastyError as error:
             self._set_pause(PauseReason(str(error), error))
             return []
         journal = self.journal
-        opened = self.open_patches(at)
-        for request, stored_form in zip(self.wanted, stored_forms, strict=True):
+        opened = self._open_patches(at)
+        for request, stored_form in zip(requests, stored_forms, strict=True):
+            del self.wanted[request]
             number = len(journal.operations) + 1
             new = partial(Operation, number, request.kind, request.name, *stored_form, request.after, request.repeats)
             target = request.target and (
@@ -638,11 +639,10 @@ class Execution:
             request.number, self.open[number] = number, request
             if is_retired(opened[-1], self._retired):
                 self._stored.optional.add(number)
-        self.wanted.clear()
         return opened
 
-    def open_patches(self, at: float) -> list[Operation]:
-        """Like `open_wanted`, for the new patches only. They cannot wait, because a replay would take the old branch."""
+    def _open_patches(self, at: float) -> list[Operation]:
+        """Open the new patches. They cannot wait, because a replay would take the old branch."""
         opened: list[Operation] = []
         for name in self._new_patches:
             opened.append(Operation(len(self.journal.operations) + 1, "patch", name))

@@ -185,9 +185,7 @@ class WorkflowTransaction:
         if self.running is not None:
             execution.pause_if_bug_escapes()
         if self.running is not None and execution.wants_something and not self._is_full():
-            opened = (
-                execution.open_patches(entry.at) if self._must_wait() else execution.open_wanted(entry.at, self._child_id)
-            )
+            opened = execution.open_wanted(self._openable(execution), entry.at, self._child_id)
         entries = [entry]
         if self.running is None and execution.phase is not ENDED:
             entry.timers = -1  # after the correction, ``run`` sees it as a new entry
@@ -228,18 +226,20 @@ class WorkflowTransaction:
             self.append(JournalEntry("cancelled", self.now, number, journal.operations[number].name, timers=-1))
         self.append(JournalEntry("resume", self.now, numbers=numbers, is_forced=True))
 
+    def _openable(self, execution: Execution) -> list[Request]:
+        """The wanted operations that can open now. A ``receive`` never waits, or it would time out beside its message."""
+        if self._must_wait():
+            return [each for each in execution.wanted if each.kind == "receive"]
+        return list(execution.wanted)
+
     def _must_wait(self) -> bool:
         """Whether new operations have to wait: for a place, a cancellation, or the thread or clean-up of an ended step.
 
-        A compensation must not overtake that work. Receives alone never wait, or they would time out beside their messages.
+        A compensation must not overtake that work.
         """
-        execution = self.run.execution
-        if execution is not None and execution.wanted:
-            if all(each.kind == "receive" for each in execution.wanted):
-                return False
-            if self.is_cancel_pending:
-                return True
-        return not self.row.has_place or any(number not in self.run.journal.open for number in self.attempts.lingering)
+        if self.is_cancel_pending or not self.row.has_place:
+            return True
+        return any(number not in self.run.journal.open for number in self.attempts.lingering)
 
     def _is_full(self) -> bool:
         """Pause the workflow if its journal has reached ``journal_limit``. Returns whether it has to pause."""
@@ -285,7 +285,7 @@ class WorkflowTransaction:
                 self._cancel(request)
             elif self.run.receives and not self._has_left_messages and self._receive(execution):
                 continue
-            elif execution.wants_something and not self._must_wait():
+            elif execution.wants_something and (not self._must_wait() or self._openable(execution)):
                 self.open_wanted(self.append(JournalEntry("more", self.now)))
             elif self.now in execution.loop.timers and not self.has_more_events and self._may_fire():
                 self._fire(self.now)
