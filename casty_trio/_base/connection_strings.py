@@ -111,10 +111,13 @@ class ConnectionOptions:
         return arguments
 
 
+def server_settings(options: str) -> dict[str, str]:
+    """Return the settings in libpq's ``options`` by their names."""
+    return {name.lower().replace("-", "_"): value for name, value in SERVER_SETTING.findall(options)}
+
+
 def _refuse_ignored_settings(parameters: dict[str, Any], schema: str | None) -> None:
-    settings = {
-        name.lower().replace("-", "_"): value for name, value in SERVER_SETTING.findall(parameters.get("options", ""))
-    }
+    settings = server_settings(parameters.get("options", ""))
     for name, value in (*settings.items(), *parameters.items()):
         if name in FIXED_SETTINGS and not re.fullmatch(FIXED_SETTINGS[name], value, re.IGNORECASE):
             raise SettingsError(f"the connection string sets {name}, but casty_trio needs its own value: leave it out")
@@ -192,13 +195,13 @@ def split_schema(dsn: str, schema: str | None) -> tuple[dict[str, Any], str | No
             named = parts.pop(UNUSED_KEY)
             if schema not in (None, named):
                 raise SettingsError("schema= and the connection string name different schemas: leave one of them out")
-            return parts, _checked_schema(named)
+            return parts, checked_schema(named)
     if failure is not None:
         raise failure
-    return parse_dsn(dsn), _checked_schema(schema)
+    return parse_dsn(dsn), checked_schema(schema)
 
 
-def _checked_schema(schema: object) -> str | None:
+def checked_schema(schema: object) -> str | None:
     """Return the name of a schema, or raise a `SettingsError` if it is not allowed."""
     # The server would truncate a longer name. Other characters would need escaping inside SQL statements.
     if schema is None or (isinstance(schema, str) and re.fullmatch(r"[\w@. -]+", schema) and len(schema.encode()) <= 63):

@@ -14,7 +14,7 @@ from msgspec.structs import asdict
 from casty_trio._base.env import RealEnv
 from casty_trio._stores.state_store import is_storable
 from casty_trio._workflows.run_ids import new_job_id
-from casty_trio.django._database import APP, connection, outbox, store
+from casty_trio.django._database import APP, check_schema, connection, outbox, store
 from casty_trio.django._framework import BaseTaskBackend, apps, checks, task_errors, task_signals
 from casty_trio.django._lookup import find_runs
 from casty_trio.django._options import TaskOptions, read_options
@@ -88,12 +88,13 @@ class TaskBackend(BaseTaskBackend):
             return [checks.Error(f"{APP!r} is missing in INSTALLED_APPS", id="casty_trio.E001")]
         try:
             read_options(self.queues, self.options)
-            if connection().vendor != "sqlite":  # settings for tests may name a database in memory
+            is_in_memory = connection().vendor == "sqlite" and connection().is_in_memory_db()  # as in settings for tests
+            if not is_in_memory and not check_schema():  # that check reports its own error
                 store()
         except SettingsError as error:
             return [checks.Error(f"TASKS[{self.alias!r}]: {error}", id="casty_trio.E002")]
         mode = connection().settings_dict["OPTIONS"].get("transaction_mode") or "DEFERRED"
-        if connection().vendor == "sqlite" and mode.upper() == "DEFERRED" and not connection().is_in_memory_db():
+        if connection().vendor == "sqlite" and mode.upper() == "DEFERRED" and not is_in_memory:
             problem = 'a transaction that reads first fails with "database is locked" if a node writes meanwhile'
             hint = 'Give the database "OPTIONS": {"transaction_mode": "IMMEDIATE", "timeout": 60}.'
             return [checks.Warning(problem, hint, id="casty_trio.W001")]

@@ -2,23 +2,32 @@
 
 from __future__ import annotations
 
+import os
+from collections.abc import Collection
+from contextlib import suppress
 from functools import lru_cache
 from typing import Any, Final
 from urllib.parse import unquote, urlsplit
 
-from casty_trio._base.connection_strings import FIXED_SETTINGS, SERVER_SETTING
+from casty_trio._base.connection_strings import FIXED_SETTINGS, SERVER_SETTING, checked_schema, server_settings
 from casty_trio._base.postgres_schema import DEFAULT_SCHEMA
 from casty_trio._base.validation import import_extra
 from casty_trio._stores.postgres.store import PostgresStore
 from casty_trio._stores.records import StoredMessage
 from casty_trio._stores.sqlite.store import SqliteStore
-from casty_trio.django._framework import conf, db, mail
+from casty_trio.django._framework import checks, conf, db, mail
 from casty_trio.errors import SettingsError
 from casty_trio.sql._drivers import Driver, Row, run_to_end, sync_driver
-from casty_trio.sql._outbox import Outbox, table_of
-from casty_trio.sql._outbox_table import OutboxTable, RunBlocking, insert_rows
+from casty_trio.sql._outbox import Outbox
+from casty_trio.sql._outbox_table import OutboxTable, PostgresOutbox, RunBlocking, SqliteOutbox, insert_rows
 
 APP: Final = "casty_trio.django"
+
+NEEDS_SCHEMA: Final = (
+    "the database has a search_path, which does not choose the schema of casty_trio's tables, so sites that share the "
+    'database would run the tasks of each other: give each site its own setting, such as CASTY_SCHEMA = "staging_tasks". '
+    f'A single site keeps its tables with CASTY_SCHEMA = "{DEFAULT_SCHEMA}"'
+)
 
 real_names: Final[dict[str, object]] = {}
 """The ``NAME`` of each database when the app was loaded, by its alias."""
@@ -30,7 +39,40 @@ def connection() -> Any:
 
 
 def table(name: str) -> str:
-    return f"{DEFAULT_SCHEMA if connection().vendor == 'postgresql' else 'main'}.{name}"
+    return f'"{_schema()}".{name}'
+
+
+def _schema() -> str:
+    """Return the schema of the store. It raises a `SettingsError` itself, because a web server runs no system checks."""
+    if connection().vendor != "postgresql":
+        return "main"
+    if named := _named_schema():
+        return named
+    options = connection().settings_dict["OPTIONS"].get("options") or os.environ.get("PGOPTIONS", "")
+    if "search_path" in server_settings(options):
+        raise SettingsError(NEEDS_SCHEMA)
+    return DEFAULT_SCHEMA
+
+
+def _named_schema() -> str | None:
+    try:
+        return checked_schema(getattr(conf.settings, "CASTY_SCHEMA", None))
+    except SettingsError as error:
+        raise SettingsError(f"CASTY_SCHEMA: {error}") from None
+
+
+def check_schema(databases: Collection[str] | None = None, **_: object) -> list[Any]:
+    """The system check for ``CASTY_SCHEMA``. Django passes the aliases of the databases that a check may query."""
+    try:
+        _schema()
+    except SettingsError as error:
+        return [checks.Error(str(error), id="casty_trio.E003")]
+    if connection().vendor == "postgresql" and connection().alias in (databases or ()) and not _named_schema():
+        with suppress(db.OperationalError):  # the command itself reports a database that is down
+            [(current,)] = fetch("SELECT current_schema()")  # a role can have a search path, too
+            if current not in ("public", DEFAULT_SCHEMA):
+                return [checks.Error(NEEDS_SCHEMA, id="casty_trio.E003")]
+    return []
 
 
 def fetch(statement: str, /, **parameters: object) -> list[Row]:
@@ -51,19 +93,17 @@ def is_test_database() -> bool:
 def store() -> SqliteStore | PostgresStore:
     """Return a new store in the database ``default``, or in the one that the setting ``CASTY_DATABASE`` names.
 
+    On PostgreSQL, the setting ``CASTY_SCHEMA`` names its schema; ``casty_trio`` by default.
     This opens nothing. Commands take it as ``--store casty_trio.django:store``.
 
     Raises:
-        SettingsError: the database is neither PostgreSQL nor a file of SQLite.
+        SettingsError: the database is neither PostgreSQL nor a file of SQLite, or has a ``search_path`` without
+            ``CASTY_SCHEMA``.
 
     Examples:
         >>> client = SyncClient(system_name="django", store=store())
     """
-    return _store_at(connection().vendor, _location())
-
-
-def _store_at(vendor: str, location: str) -> SqliteStore | PostgresStore:
-    return SqliteStore(location) if vendor == "sqlite" else PostgresStore(location, schema=DEFAULT_SCHEMA)
+    return SqliteStore(_location()) if connection().vendor == "sqlite" else PostgresStore(_location(), schema=_schema())
 
 
 def _location() -> str:
@@ -93,8 +133,10 @@ def _connection_string(database: Any) -> str:
 
 
 @lru_cache(1)
-def _outbox_table(vendor: str, location: str) -> OutboxTable:
-    return table_of(_store_at(vendor, location))
+def _outbox_table(vendor: str, location: str, schema: str) -> OutboxTable:
+    if vendor == "sqlite":
+        return SqliteOutbox(SqliteStore(location))
+    return PostgresOutbox(PostgresStore(location, schema=schema), trusts_schema=True)  # the nodes read the same setting
 
 
 class _ProjectOutbox(Outbox):
@@ -108,7 +150,7 @@ class _ProjectOutbox(Outbox):
         if is_test_database():  # it has the table, and may be in memory
             await insert_rows(driver, table("casty_outbox"), messages)
         else:
-            await _outbox_table(connection().vendor, _location()).insert(driver, messages, run_blocking)
+            await _outbox_table(connection().vendor, _location(), _schema()).insert(driver, messages, run_blocking)
 
 
 outbox: Final[Outbox] = _ProjectOutbox()

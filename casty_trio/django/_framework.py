@@ -18,8 +18,10 @@ conf: Any = import_module("django.conf")
 db: Any = import_module("django.db")
 mail: Any = import_module("django.core.mail")
 management: Any = import_module("django.core.management")
+management_sql: Any = import_module("django.core.management.sql")
 model_signals: Any = import_module("django.db.models.signals")
 module_loading: Any = import_module("django.utils.module_loading")
+transaction: Any = import_module("django.db.transaction")
 
 tasks: Any = import_module(_TASKS)
 task_base: Any = import_module(f"{_TASKS}.base")
@@ -37,6 +39,9 @@ if TYPE_CHECKING:  # a public class needs a known base
     class BaseCommand:
         def __getattr__(self, name: str) -> Any: ...
 
+    class FlushCommand(BaseCommand):
+        def handle(self, **options: Any) -> None: ...
+
     class BaseTaskBackend:
         def __init__(self, alias: str, params: dict[str, Any]) -> None: ...
         def __getattr__(self, name: str) -> Any: ...
@@ -45,4 +50,5 @@ if TYPE_CHECKING:  # a public class needs a known base
 else:
     AppConfig = apps.AppConfig
     BaseCommand = management.BaseCommand
+    FlushCommand = import_module("django.core.management.commands.flush").Command
     BaseTaskBackend = import_module(f"{_TASKS}.backends.base").BaseTaskBackend

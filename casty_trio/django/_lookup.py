@@ -22,14 +22,14 @@ def find_runs(workflow_id: str) -> list[RunRow]:
     tables = list[str]()
     rows = list[Row]()
     # The first node may create a table and move the row while we look.
-    while not rows and len(tables) < len(COLUMNS) and tables != (tables := _existing_tables()):
+    while not rows and len(tables) < len(COLUMNS) and tables != (tables := existing_tables()):
         rows = fetch(_query({name: table(name) for name in tables}), id=workflow_id)
     if is_test_database():
         rows += fetch_from_test_store(_query({name: name for name in COLUMNS}), id=workflow_id)
     return [run for row in rows if (run := _as_run(workflow_id, row)) is not None]
 
 
-def _existing_tables() -> list[str]:
+def existing_tables() -> list[str]:
     # A statement with a missing table would break the caller's transaction.
     if connection().vendor == "sqlite":
         tests = [f"(SELECT 1 FROM sqlite_master WHERE name = '{name}')" for name in COLUMNS]

@@ -15,7 +15,8 @@ from casty_trio._durable.entities.messages import Returned
 from casty_trio._stores.runs.records import RunRow
 from casty_trio._workflows.records import AttemptRecord, RunStart, WorkflowState, decode_outcome, decode_record
 from casty_trio._workflows.steps.arguments import orm_advice
-from casty_trio.django._framework import InvalidTask, conf, module_loading, normalize_json, task_base
+from casty_trio.django._framework import conf, normalize_json, task_base
+from casty_trio.django._task_imports import import_task
 
 PREFIX: Final = "task:"
 
@@ -42,20 +43,6 @@ def parse_type_name(name: str) -> tuple[str, str]:
     """Return the path of the task and the alias of its backend. Both are empty for any other workflow type."""
     path, _, alias = unquote(name).removeprefix(PREFIX).partition("@")
     return (path, alias or "default") if name.startswith(PREFIX) else ("", "")
-
-
-def import_task(path: str) -> Any:
-    """Import a task. Any other object is refused, so that a row in the database cannot call an arbitrary function."""
-    problem = f"a node cannot import {path} as a task: write @task above a top-level function in a module of the project"
-    try:
-        found = module_loading.import_string(path)
-    except ImportError as error:
-        raise InvalidTask(
-            f"{problem}. If you have renamed or moved it, keep `old_name = new_name` in its old module"
-        ) from error
-    if not isinstance(found, task_base.Task) or path.startswith("__main__."):
-        raise InvalidTask(problem)
-    return found
 
 
 def as_json(value: object) -> Any:

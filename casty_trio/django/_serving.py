@@ -18,14 +18,13 @@ from casty_trio._workflows.records import ENDED_STATUSES
 from casty_trio._workflows.workflow import is_workflow, options_of, workflow_class
 from casty_trio.django._backend import TaskBackend
 from casty_trio.django._framework import InvalidTask, apps, module_loading, task_base, tasks
-from casty_trio.django._results import PREFIX, import_task, parse_type_name
+from casty_trio.django._results import PREFIX, parse_type_name
+from casty_trio.django._task_imports import MODULES, import_task
 from casty_trio.django._task_jobs import job_of
 from casty_trio.errors import StoreUnavailableError
 
 # pyright: reportPrivateUsage=false
 # A system does not show its served types and its store to users.
-
-MODULES: Final = ("tasks", "jobs")
 
 SEARCH_INTERVAL: Final = 3.0
 """Seconds between two searches of the store for tasks that the node has not imported."""

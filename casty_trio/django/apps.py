@@ -1,8 +1,8 @@
 """The configuration that Django loads for ``"casty_trio.django"`` in ``INSTALLED_APPS``."""
 
 from casty_trio.django import _framework
-from casty_trio.django._database import APP, real_names
-from casty_trio.django._framework import db, model_signals
+from casty_trio.django._database import APP, check_schema, real_names
+from casty_trio.django._framework import checks, db, model_signals
 from casty_trio.django._test_store import reset_test_tables
 
 __all__: list[str] = []
@@ -13,6 +13,7 @@ class CastyConfig(_framework.AppConfig):
     label: str = "casty_trio"
 
     def ready(self) -> None:
+        checks.register(check_schema)
         for alias, database in db.connections.settings.items():
             real_names.setdefault(alias, database["NAME"])  # a test that changes INSTALLED_APPS calls this again
         model_signals.post_migrate.connect(reset_test_tables, sender=self)

@@ -99,7 +99,7 @@ class Outbox:
         settings: Settings | SettingsSection | None = None,
     ) -> None:
         self._store = parse_store(store)
-        self._table = table_of(self._store)
+        self._table = _table_of(self._store)
         self._set_up_encoding(messages, converter, settings)
 
     def _set_up_encoding(
@@ -365,7 +365,7 @@ def take_rows(outbox: Outbox) -> list[StoredMessage]:
     return outbox._table.take()  # pyright: ignore[reportPrivateUsage] # only the test kit may do this
 
 
-def table_of(store: StateStore) -> OutboxTable:
+def _table_of(store: StateStore) -> OutboxTable:
     if isinstance(store, SqliteStore):
         return SqliteOutbox(store)
     if isinstance(store, PostgresStore):

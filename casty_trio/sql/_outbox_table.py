@@ -129,10 +129,14 @@ class PostgresOutbox(OutboxTable):
     """The outbox table in PostgreSQL.
 
     It opens a connection of its own only to locate the table: at the first insert, and after a restart of the server.
+
+    Parameters:
+        trusts_schema: whether to create a store beside another one. Otherwise, a new schema counts as a mistake.
     """
 
-    def __init__(self, store: PostgresStore) -> None:
+    def __init__(self, store: PostgresStore, *, trusts_schema: bool = False) -> None:
         self._store = store
+        self._trusts_schema = trusts_schema
         self._place: _Place | None = None
         self._lock = ProcessLock()
 
@@ -198,7 +202,7 @@ class PostgresOutbox(OutboxTable):
         from casty_trio._stores.postgres.layout import migrate, schemas_with_store
 
         stores = schemas_with_store(connection)
-        if stores and connection.schema not in stores:
+        if stores and connection.schema not in stores and not self._trusts_schema:
             raise StoreLayoutError(
                 f"the schema {connection.schema!r} has no store, but {', '.join(map(repr, stores))} has one: give the "
                 f"outbox the same store as the nodes. For a new store, start a node, or run `{MIGRATE} STORE`"

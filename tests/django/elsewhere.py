@@ -1,7 +1,16 @@
 """Work outside the installed apps."""
 
+# mypy: disable-error-code="untyped-decorator"
+# Django has no annotations.
+
+import django
+
 from casty_trio import job
-from tests.django.shop.tasks import task
+
+if django.VERSION >= (6,):
+    from django.tasks import task
+else:
+    from django_tasks import task
 
 
 @task()

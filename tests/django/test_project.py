@@ -57,8 +57,8 @@ class Project:
         assert done.returncode == code, log.read_text()
         return log.read_text()
 
-    def play(self, scenario: str) -> None:
-        self.manage("shell", "-c", f"from tests.django.with_real_nodes import {scenario}; {scenario}()")
+    def play(self, scenario: str, module: str = "with_real_nodes") -> None:
+        self.manage("shell", "-c", f"from tests.django.{module} import {scenario}; {scenario}()")
 
 
 @pytest.fixture(params=["sqlite", "postgres"])
@@ -71,6 +71,7 @@ def project(request: pytest.FixtureRequest, tmp_path: Path) -> Project:
         database = {name.upper().removeprefix("DB"): value for name, value in parts.items()}
         database["ENGINE"] = "django.db.backends.postgresql"
         database["OPTIONS"] = {"options": "-c statement_timeout=77000 -c search_path=public", "assume_role": parts["user"]}
+        project.add_settings("CASTY_SCHEMA = 'casty_trio'")
     project.add_settings(f"DATABASES['default'].update({database!r})")
     return project
 
@@ -90,6 +91,23 @@ def test_one_command_runs_the_committed_tasks_and_jobs_and_the_schedules(project
 
 def test_results_show_a_timeout_a_killed_node_a_cancellation_and_a_retry(project: Project) -> None:
     project.play("node_is_killed")
+
+
+def test_flush_removes_the_work_in_the_outbox_and_in_the_queues(project: Project) -> None:
+    """J10."""
+    project.play("database_is_flushed", "as_a_guest")
+
+
+@pytest.mark.parametrize("project", ["postgres"], indirect=True)
+def test_each_kind_of_search_path_demands_a_schema_which_separates_the_sites(project: Project) -> None:
+    """J10."""
+    project.add_settings("del CASTY_SCHEMA; DATABASES['default']['OPTIONS'] = {}")
+    project.play("sites_share_a_database", "as_a_guest")
+
+
+def test_row_imports_only_a_module_that_declares_its_task(tmp_path: Path) -> None:
+    """J10."""
+    Project(tmp_path).play("rows_name_modules", "as_a_guest")
 
 
 def test_node_has_as_many_threads_as_its_database_can_serve(project: Project) -> None:

@@ -95,7 +95,7 @@ def node_has_a_config_file() -> None:
     Path("node.toml").write_text("[workflows]\nmax_steps = 77")
     with node(f"{__name__}:write_limits", "--config", "node.toml"):
         wait_for("SUCCESSFUL", echo.enqueue())
-    assert Path("limits.txt").read_text() == ("4 77" if connection.vendor == "sqlite" else "10 77")
+    assert Path("limits.txt").read_text() == ("1 77" if connection.vendor == "sqlite" else "10 77")
 
 
 def node_is_killed() -> None:
@@ -103,7 +103,8 @@ def node_is_killed() -> None:
     single = hang_once.enqueue()
     repeated = hang_once.using(backend="patient").enqueue()
     hanging = fail.using(backend="hasty").enqueue("hang")
-    with node("--node-id", "killed", "--loop", "trio"):
+    Path("node.toml").write_text("[workflows]\nmax_threads = 4")
+    with node("--config", "node.toml", "--node-id", "killed", "--loop", "trio"):
         assert "KeyboardInterrupt" in wait_for("FAILED", fail.enqueue("interrupt")).errors[0].traceback  # L8
         wait_for("SUCCESSFUL", count.enqueue())
         wait_for("RUNNING", single)

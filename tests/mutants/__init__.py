@@ -520,6 +520,30 @@ MUTANTS = [
         ("StoreDirectory._read", "bool(table.version)", "True"),
     ),
     _mutant(
+        "D3-mounted",
+        "a store accepts a file that is mounted without its folder",
+        "stores/test_sqlite_files.py::test_file_that_is_mounted_without_its_folder_is_refused",
+        ("SqliteStore.__init__", "refuse_mounted_file(self._path)", "pass"),
+    ),
+    _mutant(
+        "J10-flush",
+        "a flush keeps the tasks that have left the outbox",
+        "django/test_project.py::test_flush_removes_the_work_in_the_outbox_and_in_the_queues[sqlite]",
+        ("_remove_runs", "'casty_run' in tables", "False"),
+    ),
+    _mutant(
+        "J10-schema",
+        "sites with different search paths share their tasks",
+        "django/test_project.py::test_each_kind_of_search_path_demands_a_schema_which_separates_the_sites",
+        ("_schema", "'search_path' in server_settings(options)", "False"),
+    ),
+    _mutant(
+        "J10-import",
+        "a row imports any module",
+        "django/test_project.py::test_row_imports_only_a_module_that_declares_its_task",
+        ("_may_import", "_declares_task(...)", "True"),
+    ),
+    _mutant(
         "J10-unknown",
         "a workflow whose start is in the outbox counts as unknown",
         "sql/test_moving_rows.py::test_workflow_in_the_outbox_is_not_unknown",

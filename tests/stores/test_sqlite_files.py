@@ -5,7 +5,7 @@ from __future__ import annotations
 import sqlite3
 import subprocess
 import sys
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from contextlib import closing, contextmanager
 from pathlib import Path
 
@@ -13,6 +13,9 @@ import pytest
 
 from casty_trio import ActorSystem, SqliteStore
 from casty_trio._stores.records import StateClaim, StateCommit
+from casty_trio._stores.sqlite import mounts
+from casty_trio.errors import SettingsError
+from casty_trio.sql import Outbox
 from tests.durable.engine.accounts import Balance, account, deposit
 from tests.long_cases import long_after
 
@@ -142,3 +145,33 @@ async def test_database_that_is_moved_keeps_the_changes_of_its_log(tmp_path: Pat
         await store.commit([StateCommit(CLAIM, 2, 2)])
     await store.close()
     assert revision_for_other_process(tmp_path / "moved.db") == 1
+
+
+@pytest.mark.parametrize("name", ["my bänk.db", "link.db"])
+@pytest.mark.parametrize("use", [SqliteStore, Outbox, lambda path: ActorSystem(store=path)])
+def test_file_that_is_mounted_without_its_folder_is_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, use: Callable[[str], object], name: str
+) -> None:
+    """D3. A real mount would need privileges."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(mounts, "MOUNTS", Path("mounts"))
+    Path("my bänk.db").touch()
+    Path("link.db").symlink_to("my bänk.db")
+    Path("mounts").write_text(f"2 1 8:1 /data {tmp_path} rw - ext4 /dev/sda1 rw\n")
+    use(name)
+    Path("mounts").write_text(f"2 1 8:1 /bank.db {tmp_path}/my\\040bänk.db rw - ext4 /dev/sda1 rw\n")
+    with pytest.raises(SettingsError, match="mount only that folder"):
+        use(name)
+    assert Path(name).read_bytes() == b""
+
+
+@pytest.mark.parametrize(("mode", "warnings"), [(None, 0), ("WAL", 0), ("DELETE", 1)])
+def test_switch_of_an_existing_file_to_wal_is_logged_once(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, mode: str | None, warnings: int
+) -> None:
+    if mode is not None:
+        with closing(sqlite3.connect(tmp_path / "bank.db")) as own:
+            own.executescript(f"PRAGMA journal_mode = {mode}; CREATE TABLE orders (id)")
+    for _ in range(2):
+        SqliteStore(tmp_path / "bank.db").migrate()
+    assert caplog.text.count("to a write-ahead log") == warnings

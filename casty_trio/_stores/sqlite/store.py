@@ -23,6 +23,7 @@ from anyio.lowlevel import checkpoint, current_token
 from casty_trio._base.connection_strings import may_contain_password, safe_repr
 from casty_trio._base.env import RealEnv, default_env, withheld_from_forks
 from casty_trio._base.errors import StoreLayoutError
+from casty_trio._base.logs import library_logger
 from casty_trio._base.refs.entity import hash_of
 from casty_trio._base.validation import refuse
 from casty_trio._cluster.membership.member_table import MemberChange
@@ -66,6 +67,7 @@ from casty_trio._stores.sql_store import (
     posted_row,
 )
 from casty_trio._stores.sqlite.guard import FileGuard
+from casty_trio._stores.sqlite.mounts import refuse_mounted_file
 from casty_trio._stores.sqlite.runs import SqliteRuns
 from casty_trio._stores.state_index import IndexValues, UnindexedState, entries, field_list
 from casty_trio.errors import SettingsError
@@ -76,6 +78,8 @@ except ImportError:  # Windows: SQLite's own lock is enough there, although it i
     fcntl = None  # type: ignore[assignment]
 
 T = TypeVar("T")
+
+_log = library_logger("store")
 
 MEMORY: Final = ":memory:"
 """The path of a database without a file."""
@@ -117,6 +121,11 @@ OUTBOX_TABLE: Final = """CREATE TABLE IF NOT EXISTS casty_outbox (
 OTHER_WRITER: Final = (
     "another connection has an open write transaction, and SQLite allows only one. Commit the transactions of your program "
     "soon, and do not wait for an entity or a workflow inside them"
+)
+
+SWITCHED_TO_WAL: Final = (
+    "switched %s to a write-ahead log (WAL), which all its users now share. Recent commits are in a file beside it: mount "
+    "the whole folder into containers, and make backups with `VACUUM INTO` instead of copying the file"
 )
 
 TABLES: Final = (
@@ -380,7 +389,8 @@ class SqliteStore(SqliteTables):
         path: path of the file; the system creates it. Up to three more files with the same prefix appear beside it.
 
     Raises:
-        SettingsError: the path looks like a mistake, such as a connection string or ``$DATABASE_URL``.
+        SettingsError: the path looks like a mistake, such as a connection string or ``$DATABASE_URL``. Or the file is
+            mounted into a container without its folder.
 
     Examples:
         >>> async with ActorSystem("bank", store=SqliteStore("bank.db")) as system:
@@ -390,6 +400,7 @@ class SqliteStore(SqliteTables):
     def __init__(self, path: str | PathLike[str]) -> None:
         _check_path(path)
         self._path = fspath(path)
+        refuse_mounted_file(self._path)
         self._connection: DatabaseConnection[Database] = DatabaseConnection(
             self._path, partial(Database, self._path, RealEnv().wall_time), CALL_TIMEOUT
         )
@@ -579,8 +590,7 @@ class Database:
                 self._guard_files()
                 return
             self._open_lock_file()
-            with self._turn():  # SQLite does not wait if another connection changes the mode of a new file, too
-                self.connection.execute("PRAGMA journal_mode = WAL")
+            self._switch_to_wal()
             self.connection.execute("PRAGMA synchronous = FULL")
             self.connection.execute("PRAGMA fullfsync = ON")  # macOS otherwise leaves the data in the cache of the disk
             self.connection.execute("PRAGMA secure_delete = ON")  # deleted values otherwise stay in free pages
@@ -600,6 +610,15 @@ class Database:
             opener = partial(os.open, mode=Path(path).stat().st_mode & 0o777)
             self._lock_file = open(f"{path}-lock", "ab", opener=opener)  # noqa: SIM115 - `close` closes it
             withheld_from_forks.add(self._lock_file)
+
+    def _switch_to_wal(self) -> None:
+        """Turn the write-ahead log on. The file keeps this mode, so the owner of an existing one is warned."""
+        with self._turn():  # SQLite does not wait if another connection changes the mode of a new file, too
+            [(pages,)] = self.connection.execute("PRAGMA page_count")
+            [(previous,)] = self.connection.execute("PRAGMA journal_mode")
+            [(current,)] = self.connection.execute("PRAGMA journal_mode = WAL")
+        if pages and current != previous:
+            _log.warning(SWITCHED_TO_WAL, self._real_path())
 
     def _guard_files(self) -> None:
         """Create the `FileGuard`, if the database uses a write-ahead log."""

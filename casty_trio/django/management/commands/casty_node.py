@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from casty_trio._base.settings import Settings, WorkflowSettings
 from casty_trio._cli.commands import main
+from casty_trio.django._database import connection
 from casty_trio.django._framework import BaseCommand, db, management, task_signals
 from casty_trio.django._serving import find_work, serve_project
 from casty_trio.errors import SettingsError
@@ -23,8 +24,8 @@ STORE: Final = "casty_trio.django:store"
 SERVER_THREADS: Final = 10
 """Each thread has a connection. PostgreSQL usually allows 100, which several nodes share with the web servers."""
 
-SQLITE_THREADS: Final = 4
-"""SQLite has one writer, and no fair order. Among many threads, some would not get the lock within Django's five seconds."""
+SQLITE_THREADS: Final = 1
+"""SQLite has no row locks, so tasks for the same row would race. Apps such as Wagtail expect a single worker there."""
 
 
 class Command(BaseCommand):
@@ -38,6 +39,10 @@ class Command(BaseCommand):
 
         parser.parse_args = parse_args
         return parser
+
+    def get_check_kwargs(self, options: object) -> dict[str, object]:
+        """Let the system checks query the database of the store."""
+        return {"databases": [connection().alias]}
 
     def print_help(self, prog_name: str, subcommand: str) -> None:
         main(["node", "--help"])
