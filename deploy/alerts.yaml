@@ -60,6 +60,24 @@ groups:
           summary: "{{ $labels.node }} has waited for its store for {{ $value | humanizeDuration }}. Look at the database."
           description: Durable entities do not reply meanwhile. `casty-trio top` shows the last error of the store.
 
+      - alert: CastyStoreUnavailable # a node that only runs jobs has no changes or loads that wait
+        expr: count by (job, namespace) (casty_store_available == 0)
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "The store is unavailable for {{ $value }} of the nodes. Look at the database."
+          description: These nodes start no jobs and store no results. Their logs and the dashboard show the error.
+
+      - alert: CastySingletonDown # averages, because a singleton that keeps failing runs for a moment after each back-off
+        expr: |
+          max by (job, namespace, type) (avg_over_time(casty_singleton_down[2m])) > 0.5
+            unless sum by (job, namespace, type) (avg_over_time(casty_running_actors{kind="singleton"}[2m])) > 0.5
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "The singleton {{ $labels.type }} does not run. If it has failed, `casty-trio top` shows the error."
+          description: Check that a node with its role spawns it, that its lease is free, and that all members are reachable.
+
       - alert: CastyFailingAsks
         expr: |
           sum by (job, namespace) (rate(casty_asks_total{outcome!~"ok|application_error|cancelled"}[2m]))
@@ -80,6 +98,26 @@ groups:
           summary: >-
             {{ $value | humanizePercentage }} of the handlers of {{ $labels.type }} fail. `casty-trio top` names the entities.
           description: The log of the node has the traceback.
+
+      # At least three have failed, and more than have completed. A new node may work off a backlog before its first scrape,
+      # which is no increase. So a new series counts with its whole value.
+      - alert: CastyMostJobsFail
+        expr: |
+          sum by (job, namespace, type) (
+            (max_over_time(casty_workflows_ended_total{status="failed"}[10m]) unless casty_workflows_ended_total offset 10m)
+              or increase(casty_workflows_ended_total{status="failed"}[10m])
+          ) >= 3
+          > sum by (job, namespace, type) (
+            (max_over_time(casty_workflows_ended_total{status="completed"}[10m]) unless casty_workflows_ended_total offset 10m)
+              or increase(casty_workflows_ended_total{status="completed"}[10m])
+          )
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: >-
+            Most recent jobs or workflows of {{ $labels.type }} have failed.
+            `casty-trio workflows {{ $labels.type }} --status failed` lists them.
+          description: They get no further attempts. Remove the cause, and retry them.
 
       - alert: CastyPausedWorkflows # each node counts those of the whole cluster
         expr: max by (job, namespace, type) (casty_paused_workflows) > 0

@@ -164,3 +164,53 @@ tests:
       - eval_time: 2m
         expr: count by (alertname, job) (ALERTS{alertstate="firing"})
         exp_samples: [{ labels: '{alertname="CastyOutboxLag", job="a"}', value: 1 }]
+
+  - name: jobs that mostly fail fire for a while, even if they precede the first scrape of their node
+    interval: 1m
+    input_series:
+      - { series: 'casty_workflows_ended_total{job="a", type="broken", status="failed"}', values: 0x20 3x20 }
+      - { series: 'casty_workflows_ended_total{job="a", type="broken", status="completed"}', values: 900x40 }
+      - { series: 'casty_workflows_ended_total{job="a", type="early", status="failed"}', values: _x20 231x20 }
+      - { series: 'casty_workflows_ended_total{job="a", type="early", status="completed"}', values: _x20 0x20 }
+      - { series: 'casty_workflows_ended_total{job="a", type="once", status="failed"}', values: 50x20 51x20 }
+      - { series: 'casty_workflows_ended_total{job="a", type="once", status="completed"}', values: 900x40 }
+      - { series: 'casty_workflows_ended_total{job="a", type="once_early", status="failed"}', values: _x20 1x20 }
+      - { series: 'casty_workflows_ended_total{job="a", type="once_early", status="completed"}', values: _x20 0x20 }
+      - { series: 'casty_workflows_ended_total{job="a", type="mostly_well", status="failed"}', values: _x20 0 5x20 }
+      - { series: 'casty_workflows_ended_total{job="a", type="mostly_well", status="completed"}', values: _x20 90x20 }
+    promql_expr_test:
+      - eval_time: 23m
+        expr: count by (alertname, type) (ALERTS{alertstate="firing"})
+        exp_samples:
+          - { labels: '{alertname="CastyMostJobsFail", type="broken"}', value: 1 }
+          - { labels: '{alertname="CastyMostJobsFail", type="early"}', value: 1 }
+      - { eval_time: 32m, expr: ALERTS, exp_samples: [] }
+
+  - name: a store that one node cannot reach fires, but a short failover does not
+    interval: 15s
+    input_series:
+      - { series: 'casty_store_available{job="a", instance="1"}', values: 0x10 }
+      - { series: 'casty_store_available{job="a", instance="2"}', values: 1x10 }
+      - { series: 'casty_store_available{job="b", instance="3"}', values: 1 0x2 1x10 }
+    promql_expr_test:
+      - eval_time: 2m
+        expr: count by (alertname, job) (max_over_time(ALERTS{alertstate="firing"}[2m]))
+        exp_samples: [{ labels: '{alertname="CastyStoreUnavailable", job="a"}', value: 1 }]
+
+  - name: a singleton fires if it runs only for moments, but not if it moves, runs elsewhere, or was stopped
+    interval: 30s
+    input_series:
+      - { series: 'casty_singleton_down{job="a", instance="1", type="failing"}', values: 1x2 0 1x2 0 1x2 }
+      - { series: 'casty_running_actors{job="a", instance="1", type="failing", kind="singleton"}', values: 0x2 1 0x2 1 0x2 }
+      - { series: 'casty_singleton_down{job="a", instance="1", type="moving"}', values: 1 1 0x10 }
+      - { series: 'casty_running_actors{job="a", instance="1", type="moving", kind="singleton"}', values: 0 0 1x10 }
+      - { series: 'casty_singleton_down{job="a", instance="1", type="elsewhere"}', values: 1x10 }
+      - { series: 'casty_running_actors{job="a", instance="1", type="elsewhere", kind="singleton"}', values: 0x10 }
+      - { series: 'casty_singleton_down{job="a", instance="2", type="elsewhere"}', values: 0x10 }
+      - { series: 'casty_running_actors{job="a", instance="2", type="elsewhere", kind="singleton"}', values: 1x10 }
+      - { series: 'casty_singleton_down{job="a", instance="1", type="stopped"}', values: 0x10 }
+      - { series: 'casty_running_actors{job="a", instance="1", type="stopped", kind="singleton"}', values: 0x10 }
+    promql_expr_test:
+      - eval_time: 5m
+        expr: count by (alertname, type) (max_over_time(ALERTS{alertstate="firing"}[5m]))
+        exp_samples: [{ labels: '{alertname="CastySingletonDown", type="failing"}', value: 1 }]

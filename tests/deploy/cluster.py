@@ -19,9 +19,9 @@ import httpx
 from anyio.from_thread import start_blocking_portal
 
 from casty_trio import ClusterClient
-from casty_trio.errors import AskError
+from casty_trio.errors import AskError, StepFailedError
 from tests.cluster.membership.chaos.processes import reserve_ports
-from tests.deploy.program import Mail, Till
+from tests.deploy.program import Mail, Till, send_receipt
 from tests.deploy.prometheus import prometheus_server
 from tests.stores.postgres import postgres_server
 
@@ -66,6 +66,26 @@ class WatchedCluster:
             process = subprocess.Popen(command, cwd=ROOT, env=VARIABLES, stdout=log, stderr=log)
         self.nodes[node] = self._stack.enter_context(process)
         self._stack.callback(self.nodes[node].kill)
+
+    def restart(self, node: str) -> None:
+        """Replace the process of a node as a deploy does, and wait until the new one has shards."""
+        shards = f'casty_shards{{type="Till", node="{node}"}} > 0'
+        self.nodes[node].terminate()
+        assert self.nodes[node].wait(60) == 0
+        self._wait_until(lambda: not self.prometheus.query(shards), 30)
+        self.start(node)
+        self._wait_until(lambda: self.prometheus.query(shards), 60)
+
+    def run_jobs(self, number: int, *, fails: bool) -> None:
+        """Run jobs until they have ended."""
+
+        async def run() -> None:
+            handle = await self.client.job(send_receipt).start(fails=fails)
+            with anyio.fail_after(30), suppress(StepFailedError):
+                await handle.result()
+
+        for _ in range(number):
+            self.portal.call(run)
 
     @contextmanager
     def repeating(self, call: Callable[[], Awaitable[object]]) -> Generator[None]:

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 import anyio
 
-from casty_trio import ActorContext, Behavior, Behaviors, ClusteredActorSystem, Entity, Queue, Workflow
+from casty_trio import ActorContext, Behavior, Behaviors, ClusteredActorSystem, Entity, Queue, Workflow, job
 
 
 @dataclass
@@ -31,6 +31,12 @@ class Refund(Workflow[None, None], queue=Queue(limit=1, limit_per_key=1)):
         raise ValueError("a bug")
 
 
+@job(attempts=1)
+async def send_receipt(*, fails: bool) -> None:
+    if fails:
+        raise ConnectionError("no mail server")
+
+
 @dataclass(frozen=True)
 class Mail:
     file: str
@@ -53,3 +59,5 @@ def start(system: ClusteredActorSystem) -> None:
     system.serve(Till)
     system.serve(Refund)
     system.spawn(Behaviors.sharded(mailer, num_shards=12), "mailer")
+    system.serve(send_receipt)
+    system.spawn(Behaviors.singleton(mailer("newsletter")), "newsletter")

@@ -18,7 +18,7 @@ import pytest
 from tests.deploy.cluster import WatchedCluster
 from tests.deploy.program import Mail, Refund, Till
 from tests.deploy.prometheus import DEPLOY, promtool
-from tests.stores.postgres import query
+from tests.stores.postgres import crash, query
 
 pytestmark = [pytest.mark.servers, pytest.mark.slow, pytest.mark.xdist_group("prometheus")]
 
@@ -59,6 +59,17 @@ def test_healthy_cluster_fires_no_alert(cluster: WatchedCluster) -> None:
         assert cluster.firing() == []
         time.sleep(0.2)
     assert {rule["health"] for group in cluster.prometheus.get("rules")["groups"] for rule in group["rules"]} == {"ok"}
+
+
+def test_rolling_deploy_and_one_failed_job_fire_no_alert(cluster: WatchedCluster) -> None:
+    start = time.monotonic()
+    cluster.run_jobs(1, fails=True)
+    for node in cluster.addresses:
+        cluster.restart(node)
+    cluster.wait_until_healthy()
+    # The start of a process may take longer than the shortened duration of the rule for nodes that do not reply.
+    fired = f'ALERTS{{alertstate="firing", cause!="no_reply"}}[{time.monotonic() - start:.0f}s]'
+    assert cluster.prometheus.query(fired) == []
 
 
 def test_promtool_accepts_the_metrics(cluster: WatchedCluster) -> None:
@@ -117,6 +128,24 @@ def test_key_that_a_paused_workflow_blocks(cluster: WatchedCluster) -> None:
     finally:
         for refund in reversed(refunds):
             cluster.portal.call(partial(refund.cancel, force=True))
+
+
+def test_jobs_that_mostly_fail(cluster: WatchedCluster) -> None:
+    cluster.run_jobs(5, fails=True)
+    try:
+        assert "send_receipt have failed" in cluster.wait_for_alert("CastyMostJobsFail")["annotations"]["summary"]
+        cluster.assert_named("failed send_receipt")
+    finally:
+        cluster.run_jobs(10, fails=False)
+
+
+def test_stopped_database(cluster: WatchedCluster) -> None:
+    crash(cluster.postgres)
+    try:
+        cluster.wait_for_alert("CastyStoreUnavailable")
+        cluster.assert_named("store PostgresStore")
+    finally:
+        cluster.postgres.ensure_postgres_running()
 
 
 def test_frozen_database(cluster: WatchedCluster) -> None:

@@ -1474,6 +1474,12 @@ MUTANTS = [
         ("StoreDirectory.without_connection", "self._turn", "anyio.Lock()"),
     ),
     _mutant(
+        "M6",
+        "failed jobs stay recent for ever",
+        "node/monitoring/test_undone_work.py::test_type_is_a_problem_while_its_recent_jobs_mostly_fail",
+        ("WorkflowMeter.recently_ended", "before[status]", "0"),
+    ),
+    _mutant(
         "M5",
         "the series of different workers have the same labels",
         "node/monitoring/test_prometheus.py::test_each_series_has_the_label_of_its_node",

@@ -22,7 +22,7 @@ def test_every_guarantee_has_a_mutant() -> None:
     distributed |= {"E1", "E2", "E3", "E4", "E5", "E6", "E7", "E8", "E9"}
     distributed |= {f"F{number}" for number in range(1, 18)}
     distributed |= {f"J{number}" for number in range(1, 18)}
-    distributed |= {"M1", "M2", "M3", "M4", "M5"}
+    distributed |= {"M1", "M2", "M3", "M4", "M5", "M6"}
     distributed |= {"K8"}
     local |= {"L21"}
     distributed |= {"C7", "S7"}

@@ -15,13 +15,13 @@ from __future__ import annotations
 
 import re
 from bisect import bisect_left
-from collections import Counter, defaultdict
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from casty_trio import errors
 from casty_trio._actors.metrics.histogram_buckets import BUCKETS
-from casty_trio._actors.metrics.outcomes import ASK_OUTCOMES
+from casty_trio._actors.metrics.outcomes import ASK_OUTCOMES, WORKFLOW_ENDS
 
 if TYPE_CHECKING:
     from casty_trio._actors.metrics.statistics import ActorKind
@@ -37,6 +37,9 @@ MAX_CLASSES: Final = 50
 
 MAX_CLASSES_IN_ALL: Final = 500
 """The maximum number of message classes that get separate metrics in all types of actors together."""
+
+RECENT_ENDS: Final = 600.0
+"""Seconds for which the end of a workflow is recent, as in the Prometheus alert."""
 
 FIRST_BUCKET: Final = BUCKETS[0]
 """The upper bound of the first bucket. Most durations are in it, and a comparison is faster than a search."""
@@ -137,9 +140,22 @@ class WorkflowMeter:
         self.queue: str = queue
         self.changes: Counter[str] = Counter()
         self.steps: defaultdict[str, StepMeter] = defaultdict(StepMeter)
+        self._marks = deque([(0.0, Counter[str]())])  # times with copies of `changes`; only the first is not recent
 
     def count(self, change: str) -> None:
         self.changes[change] += 1
+
+    def mark(self, now: float) -> None:
+        """Remember the current counts for `recently_ended`. So the end of a workflow need not read a clock."""
+        if self.changes != self._marks[-1][1]:
+            self._marks.append((now, self.changes.copy()))
+        while len(self._marks) > 1 and now - self._marks[1][0] >= RECENT_ENDS:
+            self._marks.popleft()
+
+    def recently_ended(self) -> dict[str, int]:
+        """Return the numbers of workflows that have ended within `RECENT_ENDS`, by status."""
+        _, before = self._marks[0]
+        return {status: self.changes[status] - before[status] for status in WORKFLOW_ENDS}
 
 
 class MethodsByClass(dict[type, MethodMeter]):

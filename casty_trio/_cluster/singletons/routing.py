@@ -63,6 +63,7 @@ class SingletonRouter:
         self._expected: ExpectedInstance | None = None  # a watch that waits for the actor
 
         self.host: int = 0
+        self._hostless_since: float | None = self._runtime.clock()
         self.awaits_restart: bool = False
         self._sent_to: dict[int, str] = {}  # by uid, the ids of the hosts that got messages and have announced no move
         self._refusal: str | None = None  # the reason for which all messages are dead letters, if they are
@@ -138,6 +139,20 @@ class SingletonRouter:
         peer = self._cluster.connections.peer_of(host)
         is_gone = host not in self._cluster.by_uid or (peer is not None and peer.is_gone(host))
         self.host = 0 if is_gone or self.awaits_restart or self._refusal is not None else host
+        if self.host:
+            self._hostless_since = None
+        elif self._hostless_since is None:
+            self._hostless_since = self._runtime.clock()
+
+    @property
+    def down_for(self) -> float | None:
+        """The seconds for which the singleton has had no host, or has waited here for its restart.
+
+        None if it has a host, or if this node no longer expects one.
+        """
+        if self._hostless_since is None or self._refusal is not None or not self._runtime.running:
+            return None
+        return self._runtime.clock() - self._hostless_since
 
     def on_move_announced(self, uid: int) -> None:
         """Record that the host ``uid`` waits for the messages of this node. It warns itself if they come too late."""

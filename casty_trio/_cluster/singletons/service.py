@@ -80,6 +80,10 @@ class SingletonService:
     def write_ref(self, ref: ActorRef[Any]) -> tuple[int, bytes] | None:
         return refs.pack_singleton(ref.address) if type(ref) is SingletonRef else None
 
+    def down_times(self) -> dict[str, float | None]:
+        """Return the `SingletonRouter.down_for` of each singleton, by its name."""
+        return {name: manager.router.down_for for name, manager in self._managers.items()}
+
     def forget(self, manager: SingletonManager) -> None:
         if self._managers.get(manager.name) is manager:  # else the singleton was spawned again
             del self._managers[manager.name]

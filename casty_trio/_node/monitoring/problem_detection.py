@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from typing import Final, Literal
 
@@ -28,6 +29,12 @@ SEVERE_FAILURES: Final = 5
 
 RECOVERED_AFTER: Final = 60.0
 """Seconds after its last failure from which an actor no longer counts as failing, unless it still waits to restart."""
+
+MIN_FAILED: Final = 3
+"""The number of recently failed workflows from which their type can be reported, as in the Prometheus alert."""
+
+DOWN_AFTER: Final = 10.0
+"""Seconds after which a singleton without a host is reported. A planned move takes less time."""
 
 STANDSTILL_AFTER: Final = 900.0
 """Seconds without an admission after which a queue with waiting workflows is reported, as in the Prometheus alert."""
@@ -67,6 +74,8 @@ class Problem(msgspec.Struct, frozen=True):
         "retrying",
         "set aside",
         "paused",
+        "failed",
+        "down",
         "hung",
         "unserved",
         "snapshot",
@@ -101,6 +110,7 @@ def find_problems(cluster: ClusterDetail, top: Top) -> list[Problem]:
     actors = {(each.node, each.path): each for each in (*top.stuck, *top.queued, *top.failing)}
     problems = [*_of_store(cluster), *_of_members(cluster)]
     problems += [problem for report in reports for problem in _of_node(report, cluster.seen_by)]
+    problems += [*_of_singletons(reports, top), *_of_failed_workflows(reports)]
     problems += [*_of_failed_messages(reports), *_of_workflows(reports), *_of_schedules(reports)]
     problems += [problem for each in queues_of(cluster) if (problem := problem_of_queue(each))]
     problems += [problem for each in actors.values() for problem in problems_of_actor(each, now)]
@@ -195,6 +205,34 @@ def _of_failed_messages(reports: list[NodeReport]) -> Iterator[Problem]:
     if found := max((store.retrying for store in stores), default=0):
         text = f"keeps {'at least ' * (found >= MAX_COUNTED)}{count(found, 'failed message')} for another attempt"
         yield Problem("retrying", stores[0].name, "", text, is_severe=False)
+
+
+def _of_singletons(reports: list[NodeReport], top: Top) -> Iterator[Problem]:
+    singletons = [each for report in reports for each in report.types if each.kind == "singleton"]
+    running = {each.name for each in singletons if each.running}
+    # These have a problem already, which also shows their error.
+    restarting = {each.path.split("/")[1] for each in top.failing if each.status == WAITING_TO_RESTART}
+    longest = dict(sorted((each.name, each.down_for or 0.0) for each in singletons))
+    for name, seconds in longest.items():
+        if seconds >= DOWN_AFTER and name not in running | restarting:
+            text = (
+                f"is a singleton that has not run for {duration_text(round(seconds))}. Check that a node with its role "
+                "spawns it, that its lease is free, and that all members are reachable"
+            )
+            yield Problem("down", name, "", text)
+
+
+def _of_failed_workflows(reports: list[NodeReport]) -> Iterator[Problem]:
+    """The types whose recent workflows have mostly failed. Each node counts its own, so the sum is used."""
+    ended = defaultdict[str, Counter[str]](Counter)
+    for each in (each for report in reports for each in report.types):
+        if each.workflows:
+            ended[each.name].update(each.workflows.recently_ended)
+    for name, counts in sorted(ended.items()):
+        failed = counts["failed"]
+        if failed >= MIN_FAILED and failed > counts["completed"]:
+            text = f"has failed in {failed:,} of {failed + counts['completed']:,} runs in the last ten minutes"
+            yield Problem("failed", name, "", text)
 
 
 def _of_workflows(reports: list[NodeReport]) -> Iterator[Problem]:

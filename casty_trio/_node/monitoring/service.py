@@ -63,7 +63,12 @@ class InspectionService:
 
     def start(self) -> None:
         """Start the task that samples the metrics. It keeps running while the node leaves the cluster."""
-        self._node.nursery.start_soon(partial(self._own.take_samples, self._read_store), "history")
+        self._node.nursery.start_soon(partial(self._own.take_samples, self._on_sample), "history")
+
+    def _on_sample(self) -> None:
+        for served in self._workflows.served.values():
+            served.meter.mark(self._runtime.clock())
+        self._read_store()
 
     def _read_store(self) -> None:
         """Start a task that reads the numbers of workflows and queues for the node's report."""

@@ -98,9 +98,9 @@ class ClusterRuntime:
         self.receptionist: ReceptionistService = ReceptionistService(cluster)
         self.topics: TopicService = TopicService(cluster)
         self.sharding: ShardingService = ShardingService(cluster, partial(_create_entity_store, node.runtime, calls))
-        self._singletons = SingletonService(cluster)
-        self.actors: ClusterActors = ClusterActors(cluster, self.sharding, self._singletons)
-        self._refs = ClusterRefs(cluster, self.sharding, self._singletons)
+        self.singletons: SingletonService = SingletonService(cluster)
+        self.actors: ClusterActors = ClusterActors(cluster, self.sharding, self.singletons)
+        self._refs = ClusterRefs(cluster, self.sharding, self.singletons)
         codec = self._refs.state_codec()
         self.data: DataService = self._create_data_services(calls, codec)
         self.entities: EntityService = EntityService(
@@ -124,7 +124,7 @@ class ClusterRuntime:
         self._withdrawal = WithdrawalService(cluster, self.receptionist.registry, self.topics.registry)
         drain = MailboxDrain(node, self.receptionist.registry, self.topics.registry, self.sharding.leaving)
         rejoins = on_downed == "rejoin" or (on_downed == "auto" and store is not None)
-        handing_over = self.sharding, self._singletons, self.data, self.topics.barriers, self.clients, self.workflows
+        handing_over = self.sharding, self.singletons, self.data, self.topics.barriers, self.clients, self.workflows
         registries = self.receptionist.registry, self.topics.registry
         self.life_cycle: MemberLifeCycle = MemberLifeCycle(
             cluster,
@@ -155,7 +155,7 @@ class ClusterRuntime:
             self.topics.barriers.open(),
             self.data.open(),
             self.sharding.open(),
-            self._singletons.open(),
+            self.singletons.open(),
             self._open_workflows(),
             self.life_cycle.open(),
             runtime.run_actors(),
@@ -190,19 +190,19 @@ class ClusterRuntime:
             self.sharding.cluster_changed,
             self.receptionist.registry.cluster_changed,
             self.topics.cluster_changed,
-            self._singletons.cluster_changed,
+            self.singletons.cluster_changed,
             self.sharding.topology.changed,
             self.schedules.cluster_changed,
         ]
         cluster.on_merged.append(self.sharding.reload_remembered)
         if runtime.persistence is not None:  # or actors would reply from old states
             cluster.on_merged.append(runtime.persistence.check_claims)
-        services = self.receptionist, self.topics, self.data, self.sharding, self._singletons, self.clients
+        services = self.receptionist, self.topics, self.data, self.sharding, self.singletons, self.clients
         self.node.attach(ConnectionHooks(cluster, *services, self._refs, self._withdrawal))
         for message_type in (MessagesWaiting, InDoubtMessage, RoomQuery):
             self.node.codec.register(message_type)
         runtime.event_stream.initial_events = self._initial_events
-        runtime.shutdown.add_step("actors", self._singletons.release_leases)  # after the last changes are stored
+        runtime.shutdown.add_step("actors", self.singletons.release_leases)  # after the last changes are stored
 
     def _initial_events(self, event_types: EventTypes) -> Iterable[Event]:
         """The events that a new subscriber receives first: they describe the current state."""

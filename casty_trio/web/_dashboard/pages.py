@@ -1,11 +1,11 @@
 """The pages and actions of the dashboard. Each page asks the inspector, and returns the variables of its template."""
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any, Final, TypeAlias
-from urllib.parse import urlencode
+from urllib.parse import unquote, urlencode
 
 import anyio
 from msgspec import UNSET
@@ -117,18 +117,24 @@ async def workflows(visit: Visit) -> Variables:
     page = partial(visit.inspector.workflows, name, before=before, limit=50, **parse_filters(visit.query))
     found = await _together(cluster=visit.inspector.cluster, page=page)
     cluster = found["cluster"]
-    kinds = "paused", "failing", "hung", "flooded", "unserved"
+    kinds = "paused", "failed", "failing", "hung", "flooded", "unserved"
     return {
         **found,
         "filters": dict.fromkeys(FILTERS, "") | visit.filters,
         "before": before,
         "list_query": urlencode({**visit.filters, "before": before}),
         "changed": visit.number("changed") if "changed" in visit.query else None,
+        "matches": _types_named(visit.text("q"), found["page"].types) if "q" in visit.query else [],
         "periods": _periods(visit.now),
         "queues": queues_of(cluster),
         "problems": [each for each in find_problems(cluster, Top()) if each.kind in kinds and name in ("", each.subject)],
         "steps": steps_of(each.workflows for each in types_of(cluster).get(name, {}).values() if each.workflows),
     }
+
+
+def _types_named(part: str, types: Iterable[str]) -> list[str]:
+    """The types whose names contain ``part``. People know ``task:shop.tasks.send_mail`` as ``send_mail``."""
+    return sorted(name for name in types if part.casefold() in unquote(name).casefold())
 
 
 def _periods(now: float) -> dict[str, dict[str, str]]:
@@ -182,8 +188,16 @@ async def search(visit: Visit) -> str:
         return link("entity", type=name, id=entity_id)
     name = name.rstrip()
     found = await _together(cluster=visit.inspector.cluster, page=partial(visit.inspector.workflows, prefix=name, limit=1))
-    is_id = found["page"].workflows and name not in types_of(found["cluster"])
-    return link("workflows", prefix=name) if is_id else link("type", name=name)
+    if name in types_of(found["cluster"]):
+        return link("type", name=name)
+    if name in found["page"].types:  # no node serves it
+        return link("workflows", type=name)
+    matches = _types_named(name, found["page"].types)
+    if found["page"].workflows:
+        return link("workflows", prefix=name, q=name) if matches else link("workflows", prefix=name)
+    if len(matches) == 1:
+        return link("workflows", type=matches[0])
+    return link("workflows", q=name) if matches else link("type", name=name)
 
 
 async def retry(visit: Visit) -> str:

@@ -185,6 +185,8 @@ def _node_metrics(report: NodeReport) -> Iterator[Metric]:
 def _type_metrics(types: tuple[TypeReport, ...]) -> Iterator[Metric]:
     running: dict[Labels, float] = {(each.name, each.kind): each.running for each in types}
     yield _metric("running_actors", "Running entities, singletons or actors.", ("type", "kind"), running)
+    down: dict[Labels, float] = {(each.name,): each.down_for is not None for each in types if each.kind == "singleton"}
+    yield _metric("singleton_down", "1 while a singleton has no known host, or waits here to restart.", ("type",), down)
     for table, chosen in ((_TYPE_METRICS, types), (_SHARD_METRICS, [each for each in types if each.kind == "sharded"])):
         for name, field, text in table:
             yield _metric(name, text, ("type",), {(each.name,): getattr(each, field) for each in chosen})

@@ -68,6 +68,9 @@ def report_node(node: ClusterRuntime, counts: JobCounts) -> NodeReport:
     for region in node.sharding.spawned_regions:
         name = region.cell.meter.type.name
         types[name] = _add_region(types[name], region)
+    for name, seconds in node.singletons.down_times().items():
+        if name in types:  # else it is beyond the limit of names
+            types[name] = replace(types[name], down_for=seconds)
     worker = node.workflows.worker
     running = Counter[str]() if worker is None else Counter(run.row.kind for run in worker.runs.held.values())
     for name, served in node.workflows.served.items():
@@ -148,6 +151,7 @@ def _report_workflows(kind: str, meter: WorkflowMeter, counts: JobCounts) -> Wor
     return WorkflowReport(
         started=meter.changes["started"],
         ended={status: meter.changes[status] for status in WORKFLOW_ENDS},
+        recently_ended=meter.recently_ended(),
         pauses=meter.changes["paused"],
         paused=counts.paused.get(kind, 0),
         failing=counts.failing.get(kind, 0),

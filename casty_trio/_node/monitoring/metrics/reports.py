@@ -112,6 +112,7 @@ class WorkflowReport(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         started: number of workflows that have started on this node.
         ended: number of workflows that have ended on this node, for each status.
+        recently_ended: the same for the last ten minutes.
         pauses: how often a workflow has paused on this node.
         paused: number of workflows that are currently paused in the whole cluster, at most 100. It is some seconds old.
         failing: the same for those with a step that has been failing for ten minutes, and is still retried.
@@ -123,6 +124,7 @@ class WorkflowReport(msgspec.Struct, frozen=True, kw_only=True):
 
     started: int = 0
     ended: dict[str, int] = {}
+    recently_ended: dict[str, int] = {}
     pauses: int = 0
     paused: int = 0
     failing: int = 0
@@ -158,6 +160,7 @@ class TypeReport(msgspec.Struct, frozen=True, kw_only=True):
         dropped: number of messages that were dropped because too many were held.
         strays: number of messages from other nodes for shards that have left this node. They became dead letters.
         unremembered: how often an entity could not be remembered here, because the store cannot keep its id.
+        down_for: time for which a singleton has had no known host, or has waited here for its restart; otherwise None.
         workflows: the further numbers of a type of workflows; None for other types.
     """
 
@@ -181,6 +184,7 @@ class TypeReport(msgspec.Struct, frozen=True, kw_only=True):
     dropped: int = 0
     strays: int = 0
     unremembered: int = 0
+    down_for: float | None = None
     workflows: WorkflowReport | None = None
 
 
