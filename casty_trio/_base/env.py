@@ -261,7 +261,7 @@ if sys.platform == "linux":
 elif sys.platform == "darwin":
     _monotonic_time = partial(time.clock_gettime, time.CLOCK_MONOTONIC_RAW)  # for the same reason
 else:
-    _monotonic_time = time.monotonic
+    _monotonic_time = partial(time.monotonic)  # freezegun would replace a direct reference
 
 
 class RealEnv(Env):

@@ -24,6 +24,7 @@ from casty_trio._workflows.steps.limits import NodeLimits
 from casty_trio._workflows.steps.rate_waiters import NodeRates
 from casty_trio._workflows.worker.served_type import ServedType
 from casty_trio._workflows.worker.worker import Worker
+from casty_trio._workflows.workflow_options import WorkflowOptions
 from casty_trio._workflows.workflow_type import WorkflowType, workflow_type_of
 from casty_trio.errors import NameInUseError, SettingsError, UsageError
 
@@ -39,6 +40,7 @@ class WorkflowService:
     Attributes:
         served: the types that this node serves, by name.
         queues: the queues that they declare, by name.
+        chosen_queues: if there are any, this node runs only their workflows. Set them before the first `serve`.
         limits: the limits of their steps.
         worker: None until the first class is served.
     """
@@ -55,6 +57,7 @@ class WorkflowService:
         refuse_in_child()
         self.served: dict[str, ServedType] = {}
         self.queues: dict[str, QueueLimits] = {}
+        self.chosen_queues: frozenset[str] = frozenset()
         self.limits: NodeLimits = NodeLimits(cluster.runtime, NodeRates(entities))
         self.worker: Worker | None = None
         self._cluster = cluster
@@ -88,8 +91,8 @@ class WorkflowService:
             raise UsageError(f"{cls.__name__} stores its journal: give the system a store, such as store='state.db'")
         if options.name in self.served or options.name in self._entities.served:
             raise NameInUseError(f"this node already serves {options.name!r}: serve a class once, or give it another name=")
-        has_role = options.role is None or options.role in self._cluster.self_node.roles
-        if has_role and workflow_type.needs_processes:
+        runs_here = self._runs_here(options)
+        if runs_here and workflow_type.needs_processes:
             check_libraries()
         for warning in find_nondeterministic_calls(cls):
             gateway.runtime.log.warning("%s.%s", cls.__name__, warning)
@@ -107,8 +110,15 @@ class WorkflowService:
         meter = WorkflowMeter(options.queue_name)
         meter.steps.update({step: StepMeter() for step in workflow_type.step_names})
         served = self.served[options.name] = ServedType(workflow_type, executions, self._entity_ref, meter)
-        if has_role:
+        if self.chosen_queues:  # a queue that a deploy has removed is not skipped, so that its runs move to a declared one
+            self.worker.takes.skipped_queues = tuple(sorted(self.queues.keys() - self.chosen_queues))
+        if runs_here:
             self.worker.add_type(served)
+
+    def _runs_here(self, options: WorkflowOptions) -> bool:
+        if self.chosen_queues and self.chosen_queues.isdisjoint(options.queues):
+            return False
+        return options.role is None or options.role in self._cluster.self_node.roles
 
     def _declare_queues(self, workflow_type: WorkflowType) -> None:
         options = workflow_type.options

@@ -71,7 +71,8 @@ class TaskBackend(BaseTaskBackend):
         job = job_of(task.module_path, self.alias, self.task_options)
         declared = next((each for each in self.task_options.queues if each.name == queue), None)
         outbox.start_sync(connection(), job, result.id, asdict(call), queue=declared, priority=call.priority, delay=due)
-        task_signals.task_enqueued.send(type(self), task_result=result)
+        for signal in task_signals("task_enqueued"):
+            signal.send(type(self), task_result=result)
         return result
 
     def get_result(self, result_id: object) -> Any:

@@ -10,6 +10,7 @@ from typing import Any, Final
 from urllib.parse import unquote, urlsplit
 
 from casty_trio._base.connection_strings import FIXED_SETTINGS, SERVER_SETTING, checked_schema, server_settings
+from casty_trio._base.logs import library_logger
 from casty_trio._base.postgres_schema import DEFAULT_SCHEMA
 from casty_trio._base.validation import import_extra
 from casty_trio._stores.postgres.store import PostgresStore
@@ -31,6 +32,8 @@ NEEDS_SCHEMA: Final = (
 
 real_names: Final[dict[str, object]] = {}
 """The ``NAME`` of each database when the app was loaded, by its alias."""
+
+_log = library_logger("store")
 
 
 def connection() -> Any:
@@ -85,8 +88,12 @@ def execute(statement: str, /, **parameters: object) -> None:
 
 def is_test_database() -> bool:
     """Whether Django's test environment is set up, and the connection has been switched to a test database."""
-    current = connection().settings_dict
-    is_switched = current["NAME"] != real_names.get(connection().alias, current["NAME"])
+    return _is_for_tests(connection())
+
+
+def _is_for_tests(database: Any) -> bool:
+    current = database.settings_dict
+    is_switched = current["NAME"] != real_names.get(database.alias, current["NAME"])
     return hasattr(mail, "outbox") and bool(is_switched or current["NAME"] == current["TEST"]["NAME"])
 
 
@@ -149,6 +156,9 @@ class _ProjectOutbox(Outbox):
     async def _insert(self, driver: Driver, messages: list[StoredMessage], run_blocking: RunBlocking) -> None:
         if is_test_database():  # it has the table, and may be in memory
             await insert_rows(driver, table("casty_outbox"), messages)
+        elif hasattr(mail, "outbox") and any(map(_is_for_tests, db.connections.all())):
+            # The test runner migrates one database after the other, and that of the store is still the real one.
+            _log.warning("a test has enqueued work while %r is no test database, so it is discarded", connection().alias)
         else:
             await _outbox_table(connection().vendor, _location(), _schema()).insert(driver, messages, run_blocking)
 

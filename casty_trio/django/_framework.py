@@ -3,6 +3,7 @@
 Before Django 6, the tasks come from the backport ``django-tasks``.
 """
 
+import sys
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
@@ -26,10 +27,10 @@ transaction: Any = import_module("django.db.transaction")
 tasks: Any = import_module(_TASKS)
 task_base: Any = import_module(f"{_TASKS}.base")
 task_errors: Any = import_module(f"{_TASKS}.exceptions")
-task_signals: Any = import_module(f"{_TASKS}.signals")
+_task_signals: Any = import_module(f"{_TASKS}.signals")
 import_module(f"{_TASKS}.checks")  # so that the backport need not be an installed app
 
-InvalidTask: Any = task_errors.InvalidTask if django.VERSION >= (6,) else task_errors.InvalidTaskError
+InvalidTask: Any = getattr(task_errors, "InvalidTask", None) or task_errors.InvalidTaskError  # up to django-tasks 0.12
 normalize_json: Any = task_base.normalize_json
 
 if TYPE_CHECKING:  # a public class needs a known base
@@ -52,3 +53,10 @@ else:
     BaseCommand = management.BaseCommand
     FlushCommand = import_module("django.core.management.commands.flush").Command
     BaseTaskBackend = import_module(f"{_TASKS}.backends.base").BaseTaskBackend
+
+
+def task_signals(name: str) -> list[Any]:
+    """Return the signals with a name. On Django 6, an app may still connect its receivers to those of the backport."""
+    own = getattr(_task_signals, name)
+    backported = getattr(sys.modules.get("django_tasks.signals"), name, own)
+    return [own] if backported is own else [own, backported]

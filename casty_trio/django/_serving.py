@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import sys
+from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, cast
@@ -21,7 +22,7 @@ from casty_trio.django._framework import InvalidTask, apps, module_loading, task
 from casty_trio.django._results import PREFIX, parse_type_name
 from casty_trio.django._task_imports import MODULES, import_task
 from casty_trio.django._task_jobs import job_of
-from casty_trio.errors import StoreUnavailableError
+from casty_trio.errors import SettingsError, StoreUnavailableError
 
 # pyright: reportPrivateUsage=false
 # A system does not show its served types and its store to users.
@@ -86,8 +87,29 @@ async def unserved_types(system: ClusteredActorSystem) -> list[str]:
     return [name for name, found in counts.items() if name not in served and found.keys() - ENDED_STATUSES]
 
 
+def choose_queues(names: Iterable[str], system: ClusteredActorSystem) -> None:
+    """Let a node run only the work in some queues. Without names, it runs all work."""
+    system._cluster.workflows.chosen_queues = frozenset(names)
+
+
+def check_queues(names: Iterable[str], also_known: Iterable[str] = ()) -> None:
+    """Raise a `SettingsError` for a queue that no backend, job or workflow of the project declares."""
+    known = {*also_known, *(name for each in find_work() for name in options_of(each).queues)}
+    for backend in tasks.task_backends.all():
+        if isinstance(backend, TaskBackend):
+            known.update(str(queue.name) for queue in backend.task_options.queues)
+    for name in names:
+        if name not in known:
+            raise SettingsError(
+                f"the project has no queue {name!r}: give --queue one of {sorted(known)}, or add it to QUEUES"
+            )
+
+
 def serve_project(system: ClusteredActorSystem) -> None:
     """The program of the command ``casty_node``."""
+    workflows = system._cluster.workflows
+    if workflows.chosen_queues:
+        check_queues(workflows.chosen_queues, workflows.queues)
     serve_missing(system, find_work())
     system.spawn(Behaviors.task(partial(_serve_enqueued_tasks, system)), "django-tasks")
 

@@ -2,22 +2,24 @@
 
 from __future__ import annotations
 
-from functools import cache
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from casty_trio._base.env import RealEnv
 from casty_trio._base.failures import leaf_errors
+from casty_trio._durable.entities.serving.django_connections import working_connections
+from casty_trio._stores.runs.records import RunRow
 from casty_trio._workflows.context import current_workflow
 from casty_trio._workflows.jobs.job import Job, job
 from casty_trio._workflows.steps.attempts import Attempt, current_step
 from casty_trio._workflows.steps.decorator import check_size
 from casty_trio._workflows.worker.attempt_history import with_error
-from casty_trio._workflows.workflow_type import KEEPS_HISTORY
+from casty_trio._workflows.workflow_type import ANNOUNCE_FAILURE, KEEPS_HISTORY
 from casty_trio.django._framework import task_base, task_signals, tasks
 from casty_trio.django._options import TaskOptions
-from casty_trio.django._results import TaskCall, as_json, new_result, type_name, with_progress
+from casty_trio.django._results import TaskCall, as_json, new_result, stored_result, type_name, with_progress
 from casty_trio.errors import ApplicationError, NonRetryableError, RetryAfter
 
 if TYPE_CHECKING:
@@ -47,6 +49,7 @@ def job_of(path: str, alias: str, options: TaskOptions) -> Job[..., Any]:
         retention=options.retention,
     )(perform)
     setattr(task_job.workflow, KEEPS_HISTORY, True)
+    setattr(task_job.workflow, ANNOUNCE_FAILURE, staticmethod(partial(_announce_failure, path, alias)))
     return task_job
 
 
@@ -59,11 +62,12 @@ def _perform(backend: Any, path: str, call: TaskCall) -> object:
     def send_finished(status: str, error: BaseException | None, value: object) -> None:
         if attempt.result is None:  # otherwise, it has failed at its time limit
             history = attempt.history if error is None else with_error(attempt.history, error)
-            finished = with_progress(result, status, history, RealEnv().wall_time(), value)
-            task_signals.task_finished.send_robust(type(backend), task_result=finished)  # a receiver cannot undo the work
+            attempt.has_announced_failure = error is not None
+            _send_finished(backend, with_progress(result, status, history, RealEnv().wall_time(), value))
 
     try:
-        task_signals.task_started.send(type(backend), task_result=result)
+        for signal in task_signals("task_started"):
+            signal.send(type(backend), task_result=result)
         value = as_json(result.task.call(*context, *call.args, **call.kwargs))
         check_size(msgspec.msgpack.encode(value))  # the job would pause for a result that cannot be stored
     except BaseException as error:
@@ -72,6 +76,18 @@ def _perform(backend: Any, path: str, call: TaskCall) -> object:
         raise
     send_finished("SUCCESSFUL", None, value)
     return value
+
+
+def _announce_failure(path: str, alias: str, run: RunRow) -> None:
+    """Send ``task_finished`` for a task whose own thread could not, because it has timed out or lost its node."""
+    backend = tasks.task_backends[alias]
+    with working_connections():
+        _send_finished(backend, stored_result(backend, path, run))
+
+
+def _send_finished(backend: Any, result: Any) -> None:
+    for signal in task_signals("task_finished"):
+        signal.send_robust(type(backend), task_result=result)  # a receiver cannot undo the work
 
 
 def _is_final(attempt: Attempt, error: BaseException) -> bool:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Generator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from contextvars import Context
 from datetime import timedelta
 from importlib import import_module
 from typing import Any, Final, TypeVar, cast
+from unittest.mock import patch
 
+from anyio.lowlevel import current_token
 from msgspec.structs import replace
 
 from casty_trio._base.env import Env, RealEnv
@@ -66,21 +68,32 @@ def run_enqueued(
     work = find_work()
     node = _TestNode(load_snapshot())
 
-    async def run() -> None:
-        async with node:
-            if serve is not None:
-                serve(node)
-            serve_missing(node, work)
-            await node.advance(advance)
+    async def run() -> SavedStore:
+        with _running_clock():
+            async with node:
+                if serve is not None:
+                    serve(node)
+                serve_missing(node, work)
+                await node.advance(advance)
+            return await node.snapshot()
 
     running_nodes.append(node.snapshot)
     try:
-        Context().run(asgiref.async_to_sync(run))  # a real node does not have the language or the tenant of the request
+        # A real node does not have the language or the tenant of the request.
+        snapshot = Context().run(asgiref.async_to_sync(run))
     finally:
         running_nodes.clear()
-    save_snapshot(asgiref.async_to_sync(node.snapshot)())
+    save_snapshot(snapshot)
     if raise_errors:
         node.raise_new_failure()
+
+
+def _running_clock() -> AbstractContextManager[object]:
+    """Keep the clock of the event loop running during a block. freezegun stops it, and then no sleep would end."""
+    loop: Any = current_token().native_token
+    real_time = RealEnv().now
+    offset = loop.time() - real_time()  # the loop of an async test may have timers already
+    return patch.object(loop, "time", lambda: real_time() + offset)
 
 
 class _TestNode(TestSystem):
@@ -120,11 +133,14 @@ class _TestNode(TestSystem):
         command = decode_command(message.message) if message.is_command else None
         if command is None or not command.not_before:
             return message
-        ahead = self._clock.wall_time() - RealEnv().wall_time()
-        return stored_command(replace(command, not_before=command.not_before + ahead))
+        return stored_command(replace(command, not_before=command.not_before + self._seconds_ahead()))
+
+    def _seconds_ahead(self) -> float:
+        return self._clock.wall_time() - RealEnv().wall_time()
 
     async def snapshot(self) -> SavedStore:
-        return SavedStore(self._database.serialize(), self._skipped)
+        # If Django's clock is frozen, the duration of this call counts, too. Otherwise, the next call would go back in time.
+        return SavedStore(self._database.serialize(), max(self._skipped, self._seconds_ahead()))
 
     async def _keep_exception(self, attempt: Attempt, perform: Callable[[], Awaitable[None]]) -> None:
         await perform()

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from casty_trio._stores.sqlite.store import OUTBOX_TABLE
 from casty_trio.django._database import connection, execute, fetch, is_test_database, store, table
-from casty_trio.django._framework import asgiref
+from casty_trio.django._framework import asgiref, model_signals
 from casty_trio.sql._drivers import Row
 
 SNAPSHOTS: Final = "casty_test_snapshot"
@@ -30,8 +30,8 @@ running_nodes: Final[list[Callable[[], Awaitable[SavedStore]]]] = []
 """While `run_enqueued` runs, the function that takes a snapshot of its store."""
 
 
-def reset_test_tables(using: str, **_: object) -> None:
-    """Give a test database empty tables. Django signals ``post_migrate`` after it has created or flushed one."""
+def create_test_tables(using: str, **_: object) -> None:
+    """Give a test database its tables before the migrations, which may enqueue tasks."""
     if using != connection().alias or not is_test_database():
         return
     if connection().vendor == "sqlite":
@@ -39,6 +39,15 @@ def reset_test_tables(using: str, **_: object) -> None:
     elif fetch("SELECT to_regclass(:name)", name=table(SNAPSHOTS)) == [(None,)]:
         store().migrate()
     execute(f"CREATE TABLE IF NOT EXISTS {table(SNAPSHOTS)} (content bytea NOT NULL, skipped float8 NOT NULL)")
+    # Receivers run in the order of their connection, and the reset has to follow those of the project.
+    model_signals.post_migrate.disconnect(reset_test_tables)
+    model_signals.post_migrate.connect(reset_test_tables)
+
+
+def reset_test_tables(using: str, **_: object) -> None:
+    """Empty the tables of a test database. Django signals ``post_migrate`` after it has migrated or flushed one."""
+    if using != connection().alias or not is_test_database():
+        return
     for name in ("casty_outbox", SNAPSHOTS):
         execute(f"DELETE FROM {table(name)}")
 

@@ -3,7 +3,7 @@
 from casty_trio.django import _framework
 from casty_trio.django._database import APP, check_schema, real_names
 from casty_trio.django._framework import checks, db, model_signals
-from casty_trio.django._test_store import reset_test_tables
+from casty_trio.django._test_store import create_test_tables, reset_test_tables
 
 __all__: list[str] = []
 
@@ -16,4 +16,5 @@ class CastyConfig(_framework.AppConfig):
         checks.register(check_schema)
         for alias, database in db.connections.settings.items():
             real_names.setdefault(alias, database["NAME"])  # a test that changes INSTALLED_APPS calls this again
-        model_signals.post_migrate.connect(reset_test_tables, sender=self)
+        model_signals.pre_migrate.connect(create_test_tables, sender=self)
+        model_signals.post_migrate.connect(reset_test_tables)  # after each app, because its receivers may enqueue

@@ -4,10 +4,11 @@
 # mypy: disable-error-code="misc"
 # The base classes have no annotations.
 
+import sys
 from datetime import timedelta
 from importlib import import_module
 from typing import Any
-from unittest.mock import patch
+from unittest.mock import Mock, call, patch
 
 from asgiref.sync import sync_to_async
 from django.conf import settings
@@ -16,6 +17,7 @@ from django.core.checks import run_checks
 from django.db import IntegrityError, connection, transaction
 from django.test import TestCase, TransactionTestCase
 from django.utils import timezone, translation
+from freezegun import freeze_time
 
 from casty_trio.django import TaskBackend, outbox
 from casty_trio.django.testing import run_enqueued
@@ -33,6 +35,7 @@ from tests.django.shop.tasks import (
     succeed_at,
     switch_language,
     task,
+    work_slowly,
 )
 
 errors = import_module(f"{TASKS}.exceptions")
@@ -135,6 +138,45 @@ class Results(TestCase):
         after_run(succeed_at.enqueue(4), advance=86_400)
         self.assertEqual(seen[:3], ["READY 0", "RUNNING 0", "SUCCESSFUL 0"])
         self.assertEqual(seen[3:], ["READY 0", "RUNNING 0", "RUNNING 1", "RUNNING 2", "FAILED 3"])
+
+    def test_each_kind_of_failure_is_signalled_once(self) -> None:
+        receiver = Mock()
+        signals.task_finished.connect(lambda task_result, **_: receiver(task_result.id), weak=False, dispatch_uid="test")
+        self.addCleanup(signals.task_finished.disconnect, dispatch_uid="test")
+        results = [after_run(fail.enqueue(how)) for how in ("raise", "set", "large", "exit", "interrupt")]
+        self.assertEqual(receiver.mock_calls, [call(each.id) for each in results])
+
+    def test_signals_of_the_backport_are_sent_too(self) -> None:
+        backport = Mock()
+        with patch.dict(sys.modules, {"django_tasks.signals": backport}):
+            echo.enqueue()
+            run_enqueued()
+        self.assertEqual(
+            [each.kwargs["task_result"].status for each in backport.mock_calls], ["READY", "RUNNING", "SUCCESSFUL"]
+        )
+
+
+class FrozenTime(TestCase):
+    def test_task_is_due_when_the_frozen_time_reaches_it(self) -> None:
+        for year in (2001, 2090):
+            with freeze_time(f"{year}-01-01") as clock:
+                result = work_slowly.using(run_after=timezone.now() + timedelta(hours=1)).enqueue()
+                self.assertEqual(after_run(result).status, "READY")
+                clock.tick(3600)
+                self.assertEqual((after_run(result).return_value, result.finished_at.year), (year, year))
+
+    def test_duration_of_an_earlier_call_delays_no_task(self) -> None:
+        with freeze_time("2030-01-01"):
+            work_slowly.enqueue()
+            repeat_hourly.enqueue(0)
+            run_enqueued()
+            run_enqueued(advance=3600)
+        self.assertEqual(names(), ["0", "1"])
+
+    async def test_async_test_may_freeze_the_time(self) -> None:
+        with freeze_time("2030-01-01"):
+            result = await sync_to_async(after_run)(await work_slowly.aenqueue())
+        self.assertEqual(result.return_value, 2030)
 
 
 class Enqueueing(TestCase):

@@ -77,10 +77,22 @@ def project(request: pytest.FixtureRequest, tmp_path: Path) -> Project:
 
 
 def test_tests_of_the_project_pass_and_leave_its_database_alone(project: Project) -> None:
+    project.add_settings("INSTALLED_APPS += ['tests.django.backfill']")
     assert "Ran 0 tests" not in project.manage("test", "--buffer", "tests.django.in_test_database")
     assert list(project.folder.glob("db.sqlite3*")) == []
     if project.postgres:
         assert query(project.postgres, "SELECT to_regnamespace('casty_trio')") == [(None,)]
+
+
+def test_migration_of_a_test_database_enqueues_nothing_in_a_real_one(tmp_path: Path) -> None:
+    project = Project(tmp_path)
+    project.add_settings("INSTALLED_APPS += ['tests.django.backfill']")
+    project.add_settings("CASTY_DATABASE = 'tasks'; DATABASES['tasks'] = {**DATABASES['default'], 'NAME': 'tasks.db'}")
+    (tmp_path / "tests_of_site.py").write_text(
+        "import django.test\nclass Tests(django.test.TestCase):\n  def test(self): ..."
+    )
+    assert "'tasks' is no test database" in project.manage("test")
+    assert sum(each.stat().st_size for each in tmp_path.glob("tasks.db*")) == 0
 
 
 def test_one_command_runs_the_committed_tasks_and_jobs_and_the_schedules(project: Project) -> None:
@@ -90,6 +102,7 @@ def test_one_command_runs_the_committed_tasks_and_jobs_and_the_schedules(project
 
 
 def test_results_show_a_timeout_a_killed_node_a_cancellation_and_a_retry(project: Project) -> None:
+    """`task_finished` reports each failure, too."""
     project.play("node_is_killed")
 
 
@@ -112,6 +125,18 @@ def test_row_imports_only_a_module_that_declares_its_task(tmp_path: Path) -> Non
 
 def test_node_has_as_many_threads_as_its_database_can_serve(project: Project) -> None:
     project.play("node_has_a_config_file")
+
+
+@pytest.mark.parametrize("project", ["sqlite"], indirect=True)
+def test_node_runs_only_the_work_in_its_queues(project: Project) -> None:
+    assert "no queue 'typo'" in project.manage("casty_node", "--queue", "mail", "--queue", "typo", code=1)
+    project.play("node_has_one_queue")
+
+
+@pytest.mark.parametrize("project", ["postgres"], indirect=True)
+def test_large_pool_survives_a_restart_of_the_database(project: Project) -> None:
+    project.add_settings("DATABASES['default']['OPTIONS'] = {'pool': {'min_size': 8, 'timeout': 10}}")
+    project.play("sessions_are_dropped")
 
 
 def test_command_warns_of_locks_and_refuses_another_store(tmp_path: Path) -> None:

@@ -21,7 +21,7 @@ from casty_trio.django import outbox, store
 from casty_trio.django.testing import run_enqueued
 from casty_trio.errors import UsageError
 from tests.django.elsewhere import hidden_task
-from tests.django.shop.jobs import add_group
+from tests.django.shop.jobs import add_group, rename_groups
 from tests.django.shop.tasks import TASKS, count, create, echo, fail, hang_once
 
 PATIENCE = 60.0
@@ -98,19 +98,49 @@ def node_has_a_config_file() -> None:
     assert Path("limits.txt").read_text() == ("1 77" if connection.vendor == "sqlite" else "10 77")
 
 
+def node_has_one_queue() -> None:
+    call_command("migrate", "auth", verbosity=0)
+    skipped = create.using(priority=100).enqueue("default")
+    job_id = outbox.job(rename_groups).start_sync(connection, "job")
+    with node("--queue", "mail"):
+        wait_for("SUCCESSFUL", create.using(queue_name="mail").enqueue("mail"))
+        with SyncClient(system_name="django", store=store()) as client:
+            assert client.workflow(rename_groups, job_id).info().status == "queued"
+    assert create.get_result(skipped.id).status == "READY"
+
+
+def sessions_are_dropped() -> None:
+    call_command("migrate", "auth", verbosity=0)
+    others = "FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()"
+    with node(), connection.cursor() as cursor:
+        wait_for("SUCCESSFUL", create.enqueue("before"))
+        cursor.execute(f"SELECT pg_terminate_backend(pid) {others}")
+        wait_for("SUCCESSFUL", create.enqueue("after"))
+
+
+def record_ends(_: ClusteredActorSystem) -> None:
+    def record(task_result: Any, **_: object) -> None:
+        errors = [each.exception_class.__name__ for each in task_result.errors]
+        Group.objects.create(name=" ".join([task_result.id, task_result.status, *errors]))
+
+    import_module(f"{TASKS}.signals").task_finished.connect(record, weak=False)
+
+
 def node_is_killed() -> None:
     call_command("migrate", "auth", verbosity=0)
     single = hang_once.enqueue()
     repeated = hang_once.using(backend="patient").enqueue()
     hanging = fail.using(backend="hasty").enqueue("hang")
     Path("node.toml").write_text("[workflows]\nmax_threads = 4")
-    with node("--config", "node.toml", "--node-id", "killed", "--loop", "trio"):
+    with node(f"{__name__}:record_ends", "--config", "node.toml", "--node-id", "killed", "--loop", "trio"):
         assert "KeyboardInterrupt" in wait_for("FAILED", fail.enqueue("interrupt")).errors[0].traceback  # L8
         wait_for("SUCCESSFUL", count.enqueue())
         wait_for("RUNNING", single)
         wait_for("RUNNING", repeated)
         assert wait_for("FAILED", hanging).errors[0].exception_class is TimeoutError
-    with node("--node-id", "next"):
+        wait_until(Group.objects.filter(name=f"{hanging.id} FAILED TimeoutError").exists)
+    with node(f"{__name__}:record_ends", "--node-id", "next"):
+        wait_until(Group.objects.filter(name=f"{single.id} FAILED InterruptedError").exists)
         assert wait_for("FAILED", single).worker_ids == ["killed"]
         assert wait_for("SUCCESSFUL", repeated).worker_ids == ["killed", "next"]
         cancelled = echo.using(run_after=timedelta(hours=1)).enqueue()

@@ -1888,6 +1888,12 @@ MUTANTS += [
         ("SqlRuns.register", "await self._has_unserved_head(name)", "True"),
     ),
     _mutant(
+        "J2-skipped-queue",
+        "a node takes the runs of a queue that it has not chosen",
+        "stores/runs/test_contract.py::test_run_in_a_skipped_queue_is_left_to_other_workers",
+        ("RunTaker._has_room", "run.queue in self._take.skipped_queues", "False"),
+    ),
+    _mutant(
         "F7-damage",
         "a damaged row fails each exchange",
         "workflows/worker/test_odd_rows.py::test_damaged_row_pauses_only_its_own_workflow",

@@ -81,7 +81,7 @@ def add_node_command(commands: Subcommands) -> None:
     role = "a role of the node, or several with commas; may be repeated"
     parser.add_argument("--role", type=split_commas, action="extend", default=[], metavar="NAME", help=role)
     parser.add_argument("--config", type=Path, metavar="FILE", help="TOML file with the settings of the node")
-    parser.set_defaults(base_settings=Settings())
+    parser.set_defaults(first_programs={}, base_settings=Settings())
     insecure = "accept connections from other machines without authentication"
     parser.add_argument("--insecure", action="store_true", help=insecure)
     for option, may in (
@@ -146,7 +146,7 @@ def _node(options: argparse.Namespace, env: Env) -> int:
         options.stop_timeout = RELOAD_STOP_TIMEOUT if options.stop_timeout is None else options.stop_timeout
         if number is None:  # it does not import the program, so that it survives a syntax error
             return _reload(options, env)
-    programs: Programs = {name: _import_program(name, options) for name in options.program if name}
+    programs: Programs = options.first_programs | {name: _import_program(name, options) for name in options.program if name}
     announce = set_up_logging(options.log_format)  # after the program, which may add handlers
     credentials = read_credentials(options, env)
     system = _create_system(options, env, credentials)

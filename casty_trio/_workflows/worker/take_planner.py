@@ -28,6 +28,7 @@ class TakePlanner:
 
     Attributes:
         types: the types that this node takes, by their names.
+        skipped_queues: see `Take`.
         starting: the taken runs whose steps have not reached the limits yet. Their room is reserved.
         may_find_work: whether the store may have runs for this node.
         next_due: the time of the store at which its next run is due; infinity for none.
@@ -35,6 +36,7 @@ class TakePlanner:
 
     def __init__(self, limits: NodeLimits, timer: ExchangeTimer, clock: StoreClock) -> None:
         self.types: dict[str, ServedType] = {}
+        self.skipped_queues: tuple[str, ...] = ()
         self.starting: list[HostedRun] = []
         self.may_find_work = False
         self.next_due = math.inf
@@ -64,7 +66,7 @@ class TakePlanner:
         limit = max(0, min(self._limits.free_steps() - len(self.starting), MAX_TAKEN))
         slots = {name: max(0, free - expected[name]) for name, free in self._limits.free_slots().items()}
         kinds = {kind: self._limits.jobs.needs.get(kind, ()) for kind in self.types}
-        return Take(limit, kinds, slots, current_time() >= self._paused_at)
+        return Take(limit, kinds, slots, current_time() >= self._paused_at, self.skipped_queues)
 
     def _count_slots(self, rows: Iterable[RunRow]) -> Counter[str]:
         needs = self._limits.jobs.needs

@@ -2,6 +2,7 @@
 
 import sys
 import threading
+import time
 from collections.abc import Callable
 from datetime import timedelta
 from functools import partial
@@ -88,3 +89,9 @@ def switch_language(language: str) -> object:
     previous = translation.get_language()
     translation.activate(language)
     return previous
+
+
+@task()
+def work_slowly() -> object:
+    time.sleep(0.2)  # long enough that the node of a test has to sleep, too
+    return timezone.now().year

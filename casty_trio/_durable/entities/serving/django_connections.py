@@ -46,12 +46,27 @@ def _close_broken_connections() -> None:
             connection.close_if_unusable_or_obsolete()
         else:
             connection.close()
+    # A pool's own health check doubles its delay after each broken connection, and so times out at the sixth.
+    for pool in _open_pools():
+        pool.check()
+
+
+def _open_pools() -> list[Any]:
+    if (connections := _connections()) is None:
+        return []
+    pooled = [connections[alias] for alias, settings in connections.settings.items() if settings["OPTIONS"].get("pool")]
+    return [each.pool for each in pooled if each.vendor == "postgresql" and not each.pool.closed]
 
 
 def _idle_connections() -> list[Any]:
     """The open connections of this thread that are not inside ``atomic()``."""
     # A connection in ``atomic()`` belongs to a test, which runs steps in its own thread.
-    connections = getattr(sys.modules.get("django.db"), "connections", None)
-    if connections is None or not sys.modules["django.conf"].settings.configured:
+    if (connections := _connections()) is None:
         return []
     return [each for each in connections.all(initialized_only=True) if each.connection and not each.in_atomic_block]
+
+
+def _connections() -> Any:
+    """Return ``django.db.connections``; None if the program has not configured Django."""
+    connections = getattr(sys.modules.get("django.db"), "connections", None)
+    return connections if connections is not None and sys.modules["django.conf"].settings.configured else None

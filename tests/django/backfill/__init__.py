@@ -1,0 +1,1 @@
+"""An app that enqueues tasks while its database is migrated."""

@@ -1,0 +1,1 @@
+"""Django signals ``post_migrate`` only for apps with this module."""
