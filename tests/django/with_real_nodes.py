@@ -102,6 +102,7 @@ def node_has_one_queue() -> None:
     call_command("migrate", "auth", verbosity=0)
     skipped = create.using(priority=100).enqueue("default")
     job_id = outbox.job(rename_groups).start_sync(connection, "job")
+    assert job_id is not None
     with node("--queue", "mail"):
         wait_for("SUCCESSFUL", create.using(queue_name="mail").enqueue("mail"))
         with SyncClient(system_name="django", store=store()) as client:
