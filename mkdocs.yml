@@ -72,10 +72,37 @@ nav:
           - The security model: explanation/security.md
   - Reference:
       - Glossary: reference/glossary.md
-      - API: reference/api.md
       - Fields of results: reference/results.md
-      - Guarantees: reference/semantics.md
       - Errors: reference/errors.md
+      - API:
+          - Overview: reference/api.md
+          - Actors: reference/api/actors.md
+          - Messages, services and topics: reference/api/messaging.md
+          - Clusters: reference/api/clusters.md
+          - Discovery and leases: reference/api/discovery.md
+          - Sharding: reference/api/sharding.md
+          - Shared data: reference/api/shared-data.md
+          - Clients: reference/api/clients.md
+          - Entities and stores: reference/api/entities.md
+          - Jobs and workflows: reference/api/workflows.md
+          - Integrations: reference/api/integrations.md
+          - Inspection: reference/api/inspection.md
+          - Settings: reference/api/settings.md
+          - Errors: reference/api/errors.md
+          - Testing: reference/api/testing.md
+      - Guarantees:
+          - Overview: reference/semantics.md
+          - Actors: reference/semantics/actors.md
+          - The wire: reference/semantics/wire.md
+          - Cluster: reference/semantics/cluster.md
+          - Sharding: reference/semantics/sharding.md
+          - Shared data: reference/semantics/shared-data.md
+          - Discovery and client: reference/semantics/clients.md
+          - Durable state: reference/semantics/durable-state.md
+          - Entities: reference/semantics/entities.md
+          - Workflows: reference/semantics/workflows.md
+          - Background jobs: reference/semantics/jobs.md
+          - Monitoring: reference/semantics/monitoring.md
       - Programming:
           - Entities: reference/entities.md
           - Workflows: reference/workflows.md

@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-GUARANTEES = set(re.findall(r"^\*\*([A-Z]\d+)\. ", (ROOT / "docs/reference/semantics.md").read_text(), re.MULTILINE))
+PAGES = "\n".join(page.read_text(encoding="utf-8") for page in ROOT.glob("docs/reference/semantics/*.md"))
+GUARANTEES = set(re.findall(r"^\*\*([A-Z]\d+)\. ", PAGES, re.MULTILINE))
 
 
 def named_guarantees(text: str) -> Iterator[tuple[str, bool]]:

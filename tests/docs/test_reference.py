@@ -1,4 +1,4 @@
-"""The API reference in docs/reference/api.md, which is built from the docstrings."""
+"""The API reference in docs/reference/api/, which is built from the docstrings."""
 
 import pkgutil
 import re
@@ -13,8 +13,8 @@ import casty_trio
 from casty_trio import errors, events, settings, stores
 
 PACKAGE = Path(casty_trio.__file__).parent
-PAGE = (Path(__file__).parents[2] / "docs" / "reference/api.md").read_text(encoding="utf-8")
 ROOT = Path(__file__).parents[2]
+PAGES = "\n".join(page.read_text(encoding="utf-8") for page in ROOT.glob("docs/reference/api/*.md"))
 MODULES = (errors, events, settings, stores, casty_trio)
 PUBLIC = {name: getattr(module, name) for module in MODULES for name in module.__all__}
 
@@ -32,14 +32,14 @@ def public_modules(module: ModuleType = casty_trio) -> Iterator[ModuleType]:
             yield from public_modules(import_module(f"{module.__name__}.{child.name}"))
 
 
-def test_page_lists_exactly_the_names_that_public_modules_export() -> None:
+def test_pages_list_exactly_the_names_that_public_modules_export() -> None:
     """A name that `casty_trio` exports, too, is listed only there."""
     exported = {
         f"{'casty_trio' if name in casty_trio.__all__ else module.__name__}.{name}"
         for module in public_modules()
         for name in module.__all__
     }
-    assert sorted(re.findall(r"^::: (.+)$", PAGE, re.MULTILINE)) == sorted(exported)
+    assert sorted(re.findall(r"^::: (.+)$", PAGES, re.MULTILINE)) == sorted(exported)
 
 
 def test_examples_and_pages_for_users_import_nothing_private() -> None:
@@ -59,7 +59,7 @@ def documented_members(cls: type) -> set[str] | None:
     for base in cls.__mro__:
         section = re.search(
             rf"^::: casty_trio\.(?:(?:errors|events|settings|stores)\.)?{base.__name__}\n((?:    .*\n)*)",
-            PAGE,
+            PAGES,
             re.MULTILINE,
         )
         members = re.search(r"^      members: \[(.+)\]", section[1], re.MULTILINE) if section is not None else None

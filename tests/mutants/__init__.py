@@ -1,6 +1,6 @@
 """Mutants: changes to the package that break one guarantee each, and the test that must fail then.
 
-They prove that the tests check the guarantees of docs/reference/semantics.md. `python -m tests.mutants` runs them.
+They prove that the tests check the guarantees of docs/reference/semantics/. `python -m tests.mutants` runs them.
 A change consists
 of a function and the code to replace in it: see `tests.mutants.editing`.
 """
@@ -31,7 +31,7 @@ class Mutant(NamedTuple):
 
     @property
     def guarantee(self) -> str:
-        """The number of the guarantee in docs/reference/semantics.md."""
+        """The number of the guarantee in docs/reference/semantics/."""
         return self.name.partition("-")[0]
 
 
