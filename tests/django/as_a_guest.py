@@ -31,10 +31,21 @@ MODULES = {
     "other_name": (DECLARATION.replace("work", "other"), False),
     "fabfile": (DECLARATION.replace(TASKS, "fabric"), False),
     "broken": ("def", False),
+    "user": ("from tests.django.shop.tasks import echo as work", False),
+    "cycle": (DECLARATION.replace(TASKS, "cycle"), False),
     "mysite.mails": (DECLARATION, True),
     "tools.namespace.mails": (DECLARATION, True),
     "renamed": (f"from {TASKS} import task as later\n@later(priority=1)\nasync def work(): ...", True),
     "dotted": (f"import {TASKS}\n@{TASKS}.task\ndef work(): ...", True),
+    "from_base": (DECLARATION.replace(TASKS, f"{TASKS}.base"), True),
+    "star": (DECLARATION.replace("import task", "import *"), True),
+    "mysite.reexported": (DECLARATION.replace(TASKS, ".mails"), True),
+    "fallback": (f"try: from {TASKS} import task\nexcept ImportError: from old import task\n@task\ndef work(): ...", True),
+    "conditional": (f"from {TASKS} import task\nif True:\n  @task\n  def work(): ...", True),
+    "called": (f"from {TASKS} import task\ndef work(): ...\nwork = task(priority=1)(work)", True),
+    "preset": (f"from {TASKS} import task\nurgent = task(priority=1)\n@urgent\ndef work(): ...", True),
+    "wrapper": (f"from {TASKS} import task\ndef urgent(function): return task(function)\n@urgent\ndef work(): ...", True),
+    "wrapped": ("from wrapper import urgent\n@urgent\ndef work(): ...", True),
 }
 """The source of each module, and whether a row that names its ``work`` may import it."""
 

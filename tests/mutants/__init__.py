@@ -541,7 +541,7 @@ MUTANTS = [
         "J10-import",
         "a row imports any module",
         "django/test_project.py::test_row_imports_only_a_module_that_declares_its_task",
-        ("_may_import", "_declares_task(...)", "True"),
+        ("_may_import", "_Source(module).declares_task(name)", "True"),
     ),
     _mutant(
         "J10-unknown",
