@@ -30,6 +30,9 @@ NEEDS_SCHEMA: Final = (
     f'A single site keeps its tables with CASTY_SCHEMA = "{DEFAULT_SCHEMA}"'
 )
 
+INITIAL_SCHEMA: Final = "SELECT current_schema() FROM pg_settings WHERE name = 'search_path' AND source <> 'session'"
+"""Finds the schema that a role or the server has chosen. It has no row after a ``SET``, as for the tenant of a request."""
+
 real_names: Final[dict[str, object]] = {}
 """The ``NAME`` of each database when the app was loaded, by its alias."""
 
@@ -68,14 +71,21 @@ def check_schema(databases: Collection[str] | None = None, **_: object) -> list[
     """The system check for ``CASTY_SCHEMA``. Django passes the aliases of the databases that a check may query."""
     try:
         _schema()
+        if connection().alias in (databases or ()) and _uses_default_schema():
+            with suppress(db.OperationalError):  # the command itself reports a database that is down
+                _refuse_other_schema(fetch("SELECT current_schema()"))
     except SettingsError as error:
         return [checks.Error(str(error), id="casty_trio.E003")]
-    if connection().vendor == "postgresql" and connection().alias in (databases or ()) and not _named_schema():
-        with suppress(db.OperationalError):  # the command itself reports a database that is down
-            [(current,)] = fetch("SELECT current_schema()")  # a role can have a search path, too
-            if current not in ("public", DEFAULT_SCHEMA):
-                return [checks.Error(NEEDS_SCHEMA, id="casty_trio.E003")]
     return []
+
+
+def _uses_default_schema() -> bool:
+    return connection().vendor == "postgresql" and not _named_schema()
+
+
+def _refuse_other_schema(rows: list[Row]) -> None:
+    if any(name not in ("public", DEFAULT_SCHEMA) for (name,) in rows):
+        raise SettingsError(NEEDS_SCHEMA)
 
 
 def fetch(statement: str, /, **parameters: object) -> list[Row]:
@@ -149,6 +159,7 @@ def _outbox_table(vendor: str, location: str, schema: str) -> OutboxTable:
 class _ProjectOutbox(Outbox):
     def __init__(self) -> None:
         self._set_up_encoding(None, None, None)
+        self._checked: OutboxTable | None = None
 
     def __repr__(self) -> str:
         return "<Outbox of the Django project>"
@@ -160,7 +171,11 @@ class _ProjectOutbox(Outbox):
             # The test runner migrates one database after the other, and that of the store is still the real one.
             _log.warning("a test has enqueued work while %r is no test database, so it is discarded", connection().alias)
         else:
-            await _outbox_table(connection().vendor, _location(), _schema()).insert(driver, messages, run_blocking)
+            target = _outbox_table(connection().vendor, _location(), _schema())
+            if target is not self._checked and _uses_default_schema():  # a web server runs no system checks
+                _refuse_other_schema(await driver.fetch(INITIAL_SCHEMA))
+                self._checked = target
+            await target.insert(driver, messages, run_blocking)
 
 
 outbox: Final[Outbox] = _ProjectOutbox()

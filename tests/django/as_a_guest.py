@@ -124,6 +124,9 @@ def sites_share_a_database() -> None:
     connection.close()
     with pytest.raises(CommandError, match="E003"):
         call_command("casty_node", skip_checks=False)
+    other_site = patch.dict(connection.settings_dict["OPTIONS"], application_name="web")
+    with other_site, pytest.raises(SettingsError, match="CASTY_SCHEMA"):
+        echo.enqueue()  # a web server runs no system checks
 
     Path("staging.py").write_text("from mysite.settings import *\nCASTY_SCHEMA = 'Staging-tasks'")
     with override_settings(CASTY_SCHEMA="Staging-tasks"):

@@ -118,6 +118,17 @@ def test_each_kind_of_search_path_demands_a_schema_which_separates_the_sites(pro
     project.play("sites_share_a_database", "as_a_guest")
 
 
+def test_flush_that_keeps_the_tasks_warns(tmp_path: Path) -> None:
+    project = Project(tmp_path)
+    project.add_settings("CASTY_DATABASE = 'tasks'; DATABASES['tasks'] = {**DATABASES['default'], 'NAME': 'tasks.db'}")
+    assert "flush --database tasks" in project.manage("flush", "--no-input")
+    commands = tmp_path / "mysite/management/commands"
+    commands.mkdir(parents=True)
+    (commands / "flush.py").write_text("from django.core.management.commands.flush import Command")
+    project.add_settings("INSTALLED_APPS.insert(0, 'mysite')")
+    assert "casty_trio.W002" in project.manage("flush", "--no-input")
+
+
 def test_row_imports_only_a_module_that_declares_its_task(tmp_path: Path) -> None:
     """J10."""
     Project(tmp_path).play("rows_name_modules", "as_a_guest")

@@ -25,6 +25,10 @@ class Command(FlushCommand):
         database = connection()
         if options["database"] != database.alias:
             super().handle(**options)
+            if options["verbosity"]:
+                self.stderr.write(
+                    f"Waiting tasks stay in their own database. `flush --database {database.alias}` empties it."
+                )
             return
         # Django's command does not report the reply to its own question.
         if options["interactive"] and input(QUESTION.format_map(database.settings_dict)) != "yes":
