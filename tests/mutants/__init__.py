@@ -1850,7 +1850,7 @@ MUTANTS += [
         "F1-joined-after-pause",
         "a replaced node starts a step because a member has joined it after its pause",
         "workflows/test_confirmed_membership.py::test_old_exchange_suffices_only_with_heartbeats_ever_since",
-        ("MembershipCheck._would_notice_pause", "self.confirmed_with", "self._cluster.members"),
+        ("OwnershipGuard._would_notice_pause", "self.confirmed_with", "self._cluster.members"),
     ),
     _mutant(
         "J7-twice-simulated",

@@ -8,7 +8,7 @@ import pytest
 
 from casty_trio._base.event_loop import current_time
 from casty_trio._base.interfaces.member import Member, MemberStatus
-from casty_trio._workflows.worker.membership_check import CONFIRMED_FOR, MembershipCheck
+from casty_trio._workflows.worker.ownership_guard import CONFIRMED_FOR, OwnershipGuard
 
 pytestmark = pytest.mark.anyio
 
@@ -32,7 +32,7 @@ async def test_old_exchange_suffices_only_with_heartbeats_ever_since(
     """F1."""
     cluster = Mock(members=(ME, *now), runtime=Mock(uid=ME.uid), is_unconfirmed=lambda: False)
     runs = AsyncMock()
-    check = MembershipCheck(cluster, runs)
+    check = OwnershipGuard(cluster, runs)
     check.confirmed_at = current_time() - 2 * CONFIRMED_FOR
     check.confirmed_with = (ME, *before)
     await check.wait_confirmed()

@@ -14,7 +14,7 @@ CONFIRMED_FOR: Final = 3.0
 """Seconds for which an exchange shows a lone node that it is a member. A new node needs longer to replace it (C11)."""
 
 
-class MembershipCheck:
+class OwnershipGuard:
     """Combines the evidence of the cluster with that of the exchanges.
 
     Attributes:
