@@ -338,14 +338,14 @@ def wheel(session: nox.Session) -> None:
 
 @nox.session
 def bench(session: nox.Session) -> None:
-    """Run two rounds of the benchmarks. `nox -s bench -- --help` lists the options for longer runs."""
+    """Measure casty_trio alone, once. `nox -s bench -- --help` lists the options."""
     install(session, "bench")
-    session.run("python", "-m", "tests.bench", *(session.posargs or ["--quick"]))
+    session.run("python", "-m", "tests.bench", *(session.posargs or ["--rounds", "1"]))
 
 
 @nox.session(python=newest(), default=False)
 def peers(session: nox.Session) -> None:
-    """Compare entities, workflows and jobs with other frameworks. `-- --update-docs` writes the documented tables."""
+    """Compare casty_trio with other frameworks. `-- --update-docs` writes the documented tables."""
     install(session, "peers", "bench")
     npm = ["npm", "install", "--ignore-scripts", "--prefix", session.virtualenv.location]
     session.run_install(*npm, "@restatedev/restate-server@1", external=True, silent=True)
@@ -353,4 +353,4 @@ def peers(session: nox.Session) -> None:
     session.run_install(
         *micromamba, "--channel", "conda-forge", "temporalio-cli", "redis-server", external=True, silent=True
     )
-    session.run("python", "-m", "tests.bench", "--rows", "peers*", "--rounds", "3", *session.posargs)
+    session.run("python", "-m", "tests.bench", "--peers", *session.posargs)

@@ -1,99 +1,95 @@
-"""Runs the benchmarks of casty_trio, the limits, and other frameworks in turns.
+"""Runs the benchmarks in turns, and prints their figures.
 
-python -m tests.bench --quick                         two rounds, a few minutes at most
-python -m tests.bench --json run.json                 seven rounds
-python -m tests.bench --rows 'tell*' ask --rounds 15  selected rows, fifteen rounds
-python -m tests.bench --rows 'loops*' --minutes 5     Trio, asyncio and uvloop, as many rounds as fit
-python -m tests.bench --baseline /path/to/checkout    also with the package of another checkout, to see a change
-python -m tests.bench --python /path/to/python        with another Python, which has the packages installed
-python -m tests.bench --update-docs run.json          store the run, and write all stored runs into the documentation
+python -m tests.bench                                    casty_trio alone
+python -m tests.bench --only 'local*' --baseline ../old  some programs, also with the package of another checkout
+python -m tests.bench --peers --update-docs              all frameworks; writes figures.json, the tables and the charts
 """
 
 import argparse
-import math
+import os
+import platform
+import runpy
+import subprocess
 import sys
-import tempfile
-from collections.abc import Sequence
-from datetime import UTC, datetime
+import sysconfig
+from dataclasses import replace
+from fnmatch import fnmatch
+from functools import partial
 from pathlib import Path
 
-from tests.bench.catalog import OPTIONAL_PACKAGES, Row, programs_of, select, with_baseline
-from tests.bench.report import PAGE, as_text, update_page, update_readme
-from tests.bench.results import Results, collect, load, save, store_run, stored_runs
-from tests.bench.runner import PACKAGE, Runner
-
-ROUNDS = 7
-QUICK_ROUNDS = 2
+from tests.bench.catalog import OUR_PROGRAMS, PROGRAMS
+from tests.bench.machine import PACKAGES, installed, processor
+from tests.bench.report import PAGE, README, as_text, updated
+from tests.bench.results import PUBLISHED, Results, load, save
+from tests.bench.runner import PACKAGE, ROOT, Run, run_program, take_turns
 
 
-def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
+def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser("tests.bench", description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("--quick", action="store_true", help=f"{QUICK_ROUNDS} rounds only")
-    parser.add_argument("--rounds", type=int, help=f"number of rounds (default: {ROUNDS})")
-    parser.add_argument("--rows", nargs="+", default=[], metavar="PATTERN", help="rows to measure (default: all)")
-    parser.add_argument("--minutes", type=float, default=math.inf, help="time after which the last round should end")
-    parser.add_argument("--baseline", type=Path, metavar="FOLDER", help="another checkout to compare with, on Trio")
-    parser.add_argument("--python", default=sys.executable, help="Python that runs the programs (default: this one)")
-    parser.add_argument("--json", type=Path, metavar="FILE", help="write figures, spreads and ratios into this file")
-    parser.add_argument(
-        "--update-docs", nargs="*", type=Path, metavar="FILE", help="write these runs, or the new one, into the docs"
-    )
-    options = parser.parse_args(arguments)
-    try:
-        options.rows = select(options.rows)
-    except ValueError as error:
-        parser.error(str(error))
-    if options.baseline is not None:
-        if not (options.baseline / PACKAGE / "__init__.py").exists():
-            parser.error(f"{options.baseline} is no checkout of {PACKAGE}")
-        options.rows = [with_baseline(row) for row in options.rows]
+    parser.add_argument("--peers", action="store_true", help="also measure the other frameworks")
+    parser.add_argument("--only", default="*", metavar="PATTERN", help="programs to run (default: all)")
+    parser.add_argument("--rounds", type=int, default=3, help="runs of each program (default: 3)")
+    parser.add_argument("--timeout", type=float, default=120, help="seconds for one run (default: 120)")
+    parser.add_argument("--baseline", type=Path, metavar="FOLDER", help="another checkout to compare with")
+    parser.add_argument("--json", type=Path, metavar="FILE", help="save each run here, and skip the runs that it has")
+    parser.add_argument("--update-docs", action="store_true", help="replace all figures of the documentation")
+    options = parser.parse_args()
+    known = PROGRAMS if options.peers else OUR_PROGRAMS
+    options.programs = [program for program in known if fnmatch(program, options.only)]
+    if not options.programs:
+        parser.error(f"--only has to match one of: {', '.join(known)}")
+    if options.update_docs and options.programs != PROGRAMS:
+        parser.error("--update-docs needs all programs: use --peers, without --only")
+    if options.baseline and not (options.baseline / PACKAGE / "__init__.py").exists():
+        parser.error(f"{options.baseline} is no checkout of {PACKAGE}")
     return options
 
 
-def print_progress(line: str) -> None:
-    print(line, file=sys.stderr, flush=True)
+def git(*arguments: str) -> str:
+    return subprocess.check_output(["git", *arguments], cwd=ROOT, text=True).strip()
 
 
-def measure(rows: Sequence[Row], runner: Runner, rounds: int, seconds: float) -> Results:
-    """Run the programs of these rows. Programs whose package is missing are left out."""
-    machine = runner.machine()
-    missing = {source for source, package in OPTIONAL_PACKAGES.items() if not machine["packages"][package]}
-    measured = runner.rounds([program for program in programs_of(rows) if program.source not in missing], rounds, seconds)
-    return Results(
-        when=datetime.now(UTC).isoformat(timespec="seconds"),
-        machine=machine,
-        rounds=measured.rounds,
-        rows=[collect(row, measured) for row in rows],
+def open_results(path: Path | None, rounds: int) -> Results:
+    """Start a measurement, or continue the one in a file if its conditions are the same."""
+    commit = git("log", "-1", "--format=%h of %cs") + (" with changes" if git("status", "--porcelain", PACKAGE) else "")
+    build = "optimised" if "--enable-optimizations" in str(sysconfig.get_config_var("CONFIG_ARGS")) else "unoptimised"
+    conditions = (
+        f"Each figure is the median of {rounds} runs, at commit {commit}, with an {build} Python "
+        f"{platform.python_version()}.\nAll processes shared {os.cpu_count()} cores ({processor()}) on {platform.system()}."
     )
+    versions = ", ".join(f"{package} {version}" for package in PACKAGES if (version := installed(package)))
+    results = load(path) if path and path.exists() else Results(conditions, versions)
+    if (results.conditions, results.versions) != (conditions, versions):
+        sys.exit(f"{path} was measured under other conditions: delete it, or name another file")
+    return results
 
 
-def publish(runs: Sequence[Results]) -> None:
-    """Store the runs, one for each Python version, and update the parts of the page that contain them."""
-    for part in dict.fromkeys(part for run in runs for part in store_run(run)):
-        update_page(PAGE, stored_runs(part), part)
-        if part == "queues":
-            update_readme(stored_runs(part)[0])
+def publish(results: Results) -> None:
+    save(results, PUBLISHED)
+    for page in (README, PAGE):
+        page.write_text(updated(page, results), encoding="utf-8")
+    runpy.run_module("tests.pictures")
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
-    options = parse(arguments)
-    if options.update_docs:
-        publish([load(path) for path in options.update_docs])
-        return 0
-    rounds = options.rounds or (QUICK_ROUNDS if options.quick else ROUNDS)
-    with tempfile.TemporaryDirectory() as checkouts:
-        if options.baseline is not None:  # only its package, because the programs have to be the same
-            Path(checkouts, "baseline").mkdir()
-            Path(checkouts, "baseline", PACKAGE).symlink_to(options.baseline.resolve() / PACKAGE)
-        runner = Runner(options.python, Path(checkouts), print_progress)
-        results = measure(options.rows, runner, rounds, 60 * options.minutes)
+def main() -> None:
+    options = parse()
+    programs: dict[str, Run] = {}
+    for program in options.programs:
+        programs[program] = partial(run_program, program, ROOT, options.timeout)
+        if options.baseline and program in OUR_PROGRAMS:
+            programs[f"{program} (baseline)"] = partial(run_program, program, options.baseline, options.timeout)
+    results = open_results(options.json, options.rounds)
+    for progress in take_turns(programs, options.rounds, results):
+        print(progress, file=sys.stderr)
+        if options.json:
+            save(results, options.json)
     print(as_text(results))
-    if options.json:
-        save(results, options.json)
-    if options.update_docs is not None:
-        publish([results])
-    return int(any(row.failures for row in results.rows))
+    complete = {program: runs for program, runs in results.runs.items() if len(runs) == options.rounds}
+    if options.update_docs:
+        publish(replace(results, runs=complete))
+    if failed := [program for program in programs if program not in complete]:
+        sys.exit(f"failed: {', '.join(failed)}")
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

@@ -1,4 +1,4 @@
-"""Prints a description of this machine and this Python. The measured Python runs it.
+"""Prints a description of this machine and this Python.
 
 python -m tests.bench.machine
 """

@@ -1,136 +1,77 @@
-"""Runs each program in its own process. In each round, every program runs once.
+"""Runs each program in its own process. In each round, every program runs once."""
 
-A program that fails is left out of the following rounds, and its rows report the failure.
-"""
-
-import io
 import json
-import math
 import os
-import signal
 import subprocess
+import sys
+import tempfile
 import time
-import zipfile
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
-from tests.bench.catalog import COMMITS, LOOPS, Program
-from tests.bench.programs.measuring import LOOP_VARIABLE
+import psutil
 
-__all__ = ["PACKAGE", "ROOT", "Measured", "ProgramError", "Runner"]
+from tests.bench.results import Results
 
 ROOT = Path(__file__).parents[2]
 PACKAGE = "casty_trio"
-TIMEOUT = 360.0
-"""Seconds for one program. The longest ones write a million workflows, which takes minutes on a busy machine."""
+
+Run = Callable[[], dict[str, float]]
 
 
 class ProgramError(Exception):
     """A program ended without printing its figures."""
 
 
-def extract_package(commit: str, folder: Path) -> None:
-    """Write the package of a commit of this repository into a folder.
+def run_program(program: str, checkout: Path, timeout: float) -> dict[str, float]:
+    """Run a program of this checkout with the package of ``checkout``, and return its figures.
 
     Raises:
-        ProgramError: the repository does not have the commit.
+        ProgramError: it failed, or needed more than ``timeout`` seconds.
     """
-    git = subprocess.run(["git", "archive", "--format=zip", commit, PACKAGE], cwd=ROOT, capture_output=True, check=False)
-    if git.returncode:
-        raise ProgramError(f"commit {commit} needs a clone with the whole history: {git.stderr.decode().strip()}")
-    with zipfile.ZipFile(io.BytesIO(git.stdout)) as archive:
-        archive.extractall(folder)
-
-
-@dataclass
-class Measured:
-    """The figures of each program, one dictionary for each round, and the reasons of failures."""
-
-    figures: dict[Program, list[dict[str, float]]] = field(default_factory=dict)
-    failures: dict[Program, str] = field(default_factory=dict)
-    rounds: int = 0
-
-    def series(self, program: Program, key: str) -> list[float]:
-        """The same figure of all rounds. Empty if the program has failed or does not print it."""
-        if program in self.failures:
-            return []
-        return [figures[key] for figures in self.figures.get(program, []) if key in figures]
-
-
-class Runner:
-    """Runs programs and reads their figures.
-
-    Parameters:
-        python: the Python interpreter for the programs.
-        checkouts: a folder for other versions of the package, each in a folder with the name of its source. The runner
-            adds those of `COMMITS`.
-        report_progress: called with a line of text for each program and failure.
-    """
-
-    def __init__(self, python: str, checkouts: Path, report_progress: Callable[[str], None]) -> None:
-        self._python = python
-        self._checkouts = checkouts
-        self._report_progress = report_progress
-
-    def machine(self) -> dict[str, Any]:
-        """The output of `tests.bench.machine`."""
-        return self._run(["-m", "tests.bench.machine"])
-
-    def rounds(self, programs: Sequence[Program], count: int, seconds: float = math.inf) -> Measured:
-        """Run all programs in turns, ``count`` times each. No further round starts that would end after ``seconds``."""
-        measured, start = Measured(figures={program: [] for program in programs}), time.monotonic()
-        for number in range(1, count + 1):
-            for program in programs:
-                if program not in measured.failures:
-                    self._report_progress(f"round {number} of {count}: {program.name}")
-                    self._run_once(program, measured)
-            measured.rounds = number
-            if (time.monotonic() - start) / number * (number + 1) > seconds:
-                break
-        return measured
-
-    def _run_once(self, program: Program, measured: Measured) -> None:
-        try:
-            command = ["-m", f"tests.bench.programs.{program.module}", *program.arguments]
-            measured.figures[program].append(self._run(command, self._variables(program)))
-        except ProgramError as error:
-            measured.failures[program] = str(error)
-            self._report_progress(f"  failed: {error}")
-
-    def _variables(self, program: Program) -> dict[str, str]:
-        """The environment variables that select the event loop and the package of a program."""
-        variables: dict[str, str] = {LOOP_VARIABLE: program.source if program.source in LOOPS else "trio"}
-        checkout = self._checkouts / program.source
-        if program.source in COMMITS and not checkout.exists():
-            extract_package(program.source, checkout)
-        if checkout.exists():  # with a safe path, the working directory does not come first
-            variables |= {"PYTHONSAFEPATH": "1", "PYTHONPATH": f"{checkout}{os.pathsep}{ROOT}"}
-        return variables
-
-    def _run(self, command: list[str], variables: Mapping[str, str] | None = None) -> dict[str, Any]:
-        # A new session, so that the kill below also ends the processes that the program has started.
+    command = [sys.executable, "-m", *f"tests.bench.programs.{program}".split()]
+    with tempfile.TemporaryDirectory() as folder:
+        Path(folder, PACKAGE).symlink_to(checkout.resolve() / PACKAGE)
+        # With a safe path, the working directory does not come first.
+        env = os.environ | {"PYTHONSAFEPATH": "1", "PYTHONPATH": f"{folder}{os.pathsep}{ROOT}"}
         with subprocess.Popen(
-            [self._python, *command],
-            cwd=ROOT,
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE,
-            text=True,
-            start_new_session=True,
-            env={**os.environ, **(variables or {})},
+            command, cwd=ROOT, env=env, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
         ) as process:
             try:
-                output, errors = process.communicate(timeout=TIMEOUT)
+                output, errors = process.communicate(timeout=timeout)
             except subprocess.TimeoutExpired:
-                raise ProgramError(f"no result after {TIMEOUT:g} s") from None
-            finally:
-                if process.poll() is None:
-                    os.killpg(process.pid, signal.SIGKILL)
-        if process.returncode:
-            self._report_progress(errors.rstrip())
-            last = errors.strip().splitlines()[-1:] or ["no message"]
-            raise ProgramError(f"ended with {process.returncode}: {last[0].strip()}")
-        result: dict[str, Any] = json.loads(output.splitlines()[-1])
-        return result
+                kill_with_descendants(process.pid)
+                raise ProgramError(f"no result after {timeout:g} s: raise --timeout") from None
+    if process.returncode:
+        raise ProgramError(f"exit code {process.returncode}\n{errors}")
+    try:
+        figures: dict[str, float] = json.loads(output.strip().rpartition("\n")[2])
+    except ValueError:
+        raise ProgramError(f"the last line has no figures\n{output}") from None
+    return figures
+
+
+def kill_with_descendants(pid: int) -> None:
+    root = psutil.Process(pid)
+    for process in (root, *root.children(recursive=True)):
+        with suppress(psutil.NoSuchProcess):
+            process.kill()
+
+
+def take_turns(programs: Mapping[str, Run], rounds: int, results: Results) -> Iterator[str]:
+    """Add the missing runs to ``results``, and yield a line of progress after each. A program that fails is not repeated."""
+    failed: set[str] = set()
+    for number in range(1, rounds + 1):
+        for name, run in programs.items():
+            runs = results.runs.setdefault(name, [])
+            if name in failed or len(runs) >= number:
+                continue
+            start = time.monotonic()
+            try:
+                runs.append(run())
+            except ProgramError as error:
+                failed.add(name)
+                yield f"round {number}: {name} failed: {error}"
+            else:
+                yield f"round {number}: {name} took {time.monotonic() - start:.0f} s"

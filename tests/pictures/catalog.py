@@ -18,5 +18,4 @@ PICTURES: dict[str, Callable[[], Drawing]] = {
     "replay.svg": sequences.replay,
     "bench-calls.svg": charts.calls,
     "bench-workflows.svg": charts.workflows,
-    "bench-local.svg": charts.local,
 }

@@ -32,11 +32,10 @@ LOADS = {
     "call": (1, 1),
     "call_64": (CALLERS, CALLERS),
     "busy_call": (CALLERS, 1),
-    "keyed_call": (1, 1),
     "keyed_call_64": (CALLERS, CALLERS),
-    "keyed_busy_call": (CALLERS, 1),
 }
 """The number of callers and of counters for each figure."""
+COMPARED_LOADS = ("call", "call_64", "busy_call")
 
 
 class Callers:
@@ -105,7 +104,7 @@ class Counters:
             check(await self._add_one(counter, key), await self._add_one(counter, key))
 
 
-async def measure_counters(contenders: Mapping[str, AddOne], loads: Iterable[str] = LOADS) -> Result:
+async def measure_counters(contenders: Mapping[str, AddOne], loads: Iterable[str] = COMPARED_LOADS) -> Result:
     """Measure each load. The names of the contenders are the prefixes of their figures."""
     result: Result = {}
     for load in loads:
@@ -127,6 +126,6 @@ async def measure_workflows(run_workflow: RunWorkflow) -> Result:
     for key, count in (("workflow_per_s", 1), ("workflow_64_per_s", CALLERS)):
         await Callers([run_one] * count).work(WORKFLOW_WARM_UP_SECONDS)
         callers = Callers([run_one] * count)
-        await callers.work(WORKFLOW_SECONDS)
+        await callers.work(WORKFLOW_SECONDS[count])
         result[key] = callers.rate
     return result

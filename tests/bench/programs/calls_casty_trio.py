@@ -1,4 +1,4 @@
-"""Calls from a client to a counter: as an entity with a method, and as a hand-written durable behaviour on the same node.
+"""Calls from a client to a counter that is an entity.
 
 python -m tests.bench.programs.calls_casty_trio {sqlite,postgres}
 """
@@ -11,8 +11,7 @@ from dataclasses import dataclass
 
 import anyio.lowlevel
 
-from casty_trio import ActorRef, ClusterClient, Entity
-from tests.bench.programs import durable
+from casty_trio import ClusterClient, ClusteredActorSystem, Entity
 from tests.bench.programs.calls import measure_counters
 from tests.bench.programs.measuring import Result, print_result, run
 from tests.bench.programs.serving import new_store, server
@@ -34,7 +33,7 @@ class Counter(Entity[Total]):
         return self.state.value
 
 
-async def measure(port: int) -> Result:
+async def measure(port: int, *, with_options: bool) -> Result:
     async with ClusterClient([("127.0.0.1", port)], "bench") as client:
 
         async def call_method(counter: str, key: str | None) -> int:
@@ -43,25 +42,25 @@ async def measure(port: int) -> Result:
         async def call_with_await(counter: str, key: str | None) -> int:
             return await client.entity(Counter, counter, idempotency_key=key).add_with_await(1)
 
-        async def ask_behavior(counter: str, key: str | None) -> int:
-            ref: ActorRef[durable.Add] = client.entity_ref("counter", counter)
-            return await client.ask(ref, durable.add_one, timeout=60.0, idempotency_key=key)
-
-        result = await measure_counters({"": call_method, "behavior_": ask_behavior})
-        return result | await measure_counters({"await_": call_with_await, "behavior_await_": ask_behavior}, ["call_64"])
+        result = await measure_counters({"": call_method})
+        if with_options:
+            result |= await measure_counters({"": call_method}, ["keyed_call_64"])
+            result |= await measure_counters({"await_": call_with_await}, ["call_64"])
+        return result
 
 
 async def serve(store: str) -> None:
     """Run the node, and print its port."""
-    async with durable.open_node(store) as system:
+    async with ClusteredActorSystem("bench", "127.0.0.1", 0, "node-1", store=store, insecure=True) as system:
         system.serve(Counter)
+        await system.wait_for(1)
         print(system.address.port, flush=True)
         await anyio.sleep_forever()
 
 
 def main(kind: str) -> None:
     with new_store(kind) as store, server("-m", "tests.bench.programs.calls_casty_trio", "serve", store) as port:
-        print_result(asyncio.run(measure(int(port))))
+        print_result(asyncio.run(measure(int(port), with_options=kind == "postgres")))
 
 
 if __name__ == "__main__":

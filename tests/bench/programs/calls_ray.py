@@ -33,7 +33,7 @@ async def measure(totals: Any) -> Result:
 
     for _ in range(WARM_UP):  # until the processes of Ray have started
         await add_one("first", None)
-    return await measure_counters({"": add_one}, ["call", "call_64", "busy_call"])
+    return await measure_counters({"": add_one})
 
 
 def main() -> None:

@@ -1,6 +1,6 @@
-"""Calls over HTTP to a counter that is a virtual object of Restate, or to a workflow. Its server has its own database.
+"""Calls over HTTP to a counter that is a virtual object of Restate, and to a workflow. Its server has its own database.
 
-python -m tests.bench.programs.calls_restate [workflows]
+python -m tests.bench.programs.calls_restate
 
 The service runs in granian and the callers use aiohttp, because both are faster than hypercorn and the client of the SDK.
 `nox -s peers` installs the server into the environment.
@@ -71,7 +71,7 @@ async def post_when_ready(http: aiohttp.ClientSession, url: str, body: object) -
                 await asyncio.sleep(0.1)
 
 
-async def measure(admin: int, ingress: int, service: int, *, workflows: bool) -> Result:
+async def measure(admin: int, ingress: int, service: int) -> Result:
     calls = f"http://127.0.0.1:{ingress}/restate/call"
     async with aiohttp.ClientSession(raise_for_status=True) as http:
 
@@ -86,7 +86,7 @@ async def measure(admin: int, ingress: int, service: int, *, workflows: bool) ->
 
         await post_when_ready(http, f"http://127.0.0.1:{admin}/deployments", {"uri": f"http://127.0.0.1:{service}"})
         await post_when_ready(http, f"{calls}/counter/first/add", 1)
-        return await (measure_workflows(run_workflow) if workflows else measure_counters({"": add_one}))
+        return await measure_counters({"": add_one}) | await measure_workflows(run_workflow)
 
 
 def main() -> None:
@@ -102,7 +102,7 @@ def main() -> None:
             running(sys.executable, *granian, "tests.bench.programs.calls_restate:app"),
             running(str(program), "-c", str(settings)),
         ):
-            print_result(asyncio.run(measure(admin, ingress, service, workflows="workflows" in sys.argv)))
+            print_result(asyncio.run(measure(admin, ingress, service)))
 
 
 if __name__ == "__main__":

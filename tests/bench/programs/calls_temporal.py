@@ -1,6 +1,6 @@
-"""Updates of a counter that is a workflow of Temporal, or workflows of ordinary activities, on its development server.
+"""Updates of a counter that is a workflow of Temporal, on its development server.
 
-python -m tests.bench.programs.calls_temporal [workflows]
+python -m tests.bench.programs.calls_temporal
 
 The server stores in SQLite, and waits for the disk. The worker runs without its sandbox, which is faster.
 `nox -s peers` installs the server into the environment.
@@ -10,16 +10,14 @@ import asyncio
 import importlib
 import sys
 import tempfile
-from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
-from tests.bench.programs.calls import measure_counters, measure_workflows
-from tests.bench.programs.measuring import CALLERS, WORKFLOW_STEPS, Result, print_result
+from tests.bench.programs.calls import measure_counters
+from tests.bench.programs.measuring import CALLERS, Result, print_result
 from tests.bench.programs.serving import free_ports, running, server
 
 # Type checkers may run without these modules.
-activity: Any = importlib.import_module("temporalio.activity")
 clients: Any = importlib.import_module("temporalio.client")
 workers: Any = importlib.import_module("temporalio.worker")
 workflow: Any = importlib.import_module("temporalio.workflow")
@@ -33,6 +31,7 @@ OPTIONS = (
     "--dynamic-config-value=matching.numTaskqueueReadPartitions=1",
     "--dynamic-config-value=matching.numTaskqueueWritePartitions=1",
     f"--dynamic-config-value=history.maxInFlightUpdates={2 * CALLERS}",
+    "--dynamic-config-value=history.maxTotalUpdates=100000",
 )
 
 
@@ -51,20 +50,6 @@ class Counter:
         return self._total
 
 
-@activity.defn  # type: ignore[untyped-decorator] # the module is Any
-async def increment(number: int) -> int:
-    return number + 1
-
-
-@workflow.defn
-class Steps:
-    @workflow.run  # type: ignore[untyped-decorator] # the module is Any
-    async def run(self, number: int) -> int:
-        for _ in range(WORKFLOW_STEPS):
-            number = await workflow.execute_activity(increment, number, start_to_close_timeout=timedelta(minutes=1))
-        return number
-
-
 async def connect_when_ready(port: int) -> Any:
     async with asyncio.timeout(START_SECONDS):
         while True:
@@ -75,17 +60,16 @@ async def connect_when_ready(port: int) -> Any:
 
 
 async def serve(port: int) -> None:
-    """Run the worker, and print a line when it has run a workflow."""
+    """Run the worker, and print a line when it has handled an update."""
     client, runner = await connect_when_ready(port), workers.UnsandboxedWorkflowRunner()
-    async with workers.Worker(
-        client, task_queue=QUEUE, workflows=[Counter, Steps], activities=[increment], workflow_runner=runner
-    ):
-        await client.execute_workflow(Steps.run, 0, id="first", task_queue=QUEUE)
+    async with workers.Worker(client, task_queue=QUEUE, workflows=[Counter], workflow_runner=runner):
+        first = await client.start_workflow(Counter.run, id="first", task_queue=QUEUE)
+        await first.execute_update(Counter.add, 1)
         print("ready", flush=True)
         await asyncio.Event().wait()
 
 
-async def measure(port: int, *, workflows: bool) -> Result:
+async def measure(port: int) -> Result:
     client = await connect_when_ready(port)
     started: dict[str, asyncio.Task[Any]] = {}
 
@@ -95,10 +79,7 @@ async def measure(port: int, *, workflows: bool) -> Result:
         counter = await started[name]
         return int(await counter.execute_update(Counter.add, 1, id=key))
 
-    async def run_workflow(name: str, number: int) -> int:
-        return int(await client.execute_workflow(Steps.run, number, id=name, task_queue=QUEUE))
-
-    return await (measure_workflows(run_workflow) if workflows else measure_counters({"": add_one}))
+    return await measure_counters({"": add_one})
 
 
 def main() -> None:
@@ -111,7 +92,7 @@ def main() -> None:
         running(str(program), "server", "start-dev", f"--port={port}", f"--db-filename={folder}/state.db", *OPTIONS),
         server("-m", "tests.bench.programs.calls_temporal", "serve", str(port)),
     ):
-        print_result(asyncio.run(measure(port, workflows="workflows" in sys.argv)))
+        print_result(asyncio.run(measure(port)))
 
 
 if __name__ == "__main__":

@@ -1,14 +1,9 @@
-"""A client that asks and tells sharded counters in other processes. It does the same work as `limit_remote`.
+"""A client that asks and tells sharded counters in another process.
 
-python -m tests.bench.programs.client {trio,asyncio,uvloop} [NODES]
-
-The argument is the event loop of the client alone.
+python -m tests.bench.programs.client
 """
 
 from __future__ import annotations
-
-import sys
-from contextlib import ExitStack
 
 from casty_trio import ActorRef, ClusterClient, ShardEnvelope
 from tests.bench.programs.counting import NUM_SHARDS, SHARD_TYPE, SYSTEM, Add, Get, Message
@@ -36,8 +31,5 @@ async def measure(port: int) -> None:
 
 
 if __name__ == "__main__":
-    with ExitStack() as nodes:
-        first = nodes.enter_context(server("-m", NODE))
-        for number in range(2, int(sys.argv[2]) + 1 if len(sys.argv) > 2 else 2):
-            nodes.enter_context(server("-m", NODE, str(number), first))
-        run(measure, int(first), loop=sys.argv[1])
+    with server("-m", NODE) as node_port:
+        run(measure, int(node_port))

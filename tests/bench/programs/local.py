@@ -1,6 +1,6 @@
-"""Actors of one process: tell and ask, 64 callers, spawning and memory. It does the same work as `limit_local`.
+"""Actors of one process: tell and ask, spawning and memory.
 
-python -m tests.bench.programs.local {messages,callers,actors} {plain,async,annotated}
+python -m tests.bench.programs.local {messages,actors} {plain,async}
 """
 
 from __future__ import annotations
@@ -8,15 +8,12 @@ from __future__ import annotations
 import gc
 import sys
 from collections.abc import Callable
-
-import anyio
+from dataclasses import dataclass
 
 from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors
-from tests.bench.programs.annotated import Add, Get, Message, annotated
 from tests.bench.programs.measuring import (
     ASKS,
     CALLERS,
-    CALLS,
     MANY_ACTORS,
     TELLS,
     WARM_UP,
@@ -29,6 +26,18 @@ from tests.bench.programs.measuring import (
 )
 from tests.internals import message_counts
 
+
+@dataclass(frozen=True)
+class Add:
+    amount: int
+
+
+@dataclass(frozen=True)
+class Get:
+    reply_to: ActorRef[int]
+
+
+Message = Add | Get
 Counter = Callable[[], Behavior[Message]]
 
 
@@ -56,7 +65,7 @@ def coroutine(total: int = 0) -> Behavior[Message]:
     return Behaviors.receive(receive)
 
 
-COUNTERS: dict[str, Counter] = {"plain": plain, "async": coroutine, "annotated": annotated}
+COUNTERS: dict[str, Counter] = {"plain": plain, "async": coroutine}
 
 
 async def total_of(system: ActorSystem, ref: ActorRef[Message]) -> int:
@@ -85,26 +94,8 @@ async def messages(system: ActorSystem, counter: Counter, result: Result) -> Non
     check(await total_of(system, ref), TELLS)
 
 
-async def callers(system: ActorSystem, counter: Counter, result: Result) -> None:
-    """Measure asks of 64 tasks, each to its own actor."""
-    refs = [system.spawn(counter()) for _ in range(CALLERS)]
-    replies = 0
-
-    async def call(ref: ActorRef[Message]) -> None:
-        nonlocal replies
-        for _ in range(CALLS):
-            await system.ask(ref, Get)
-            replies += 1
-
-    with timed(result, "ask_64_per_s", CALLERS * CALLS):
-        async with anyio.create_task_group() as nursery:
-            for ref in refs:
-                nursery.start_soon(call, ref)
-    check(replies, CALLERS * CALLS)
-
-
 async def actors(system: ActorSystem, counter: Counter, result: Result) -> None:
-    """Measure the start and the memory of many actors, which handle one message each. Like the limit, without a warm-up."""
+    """Measure the start and the memory of many actors, which handle one message each."""
     gc.collect()
     before = resident_kib()
     with timed(result, "spawn_per_s", MANY_ACTORS):
@@ -117,7 +108,7 @@ async def actors(system: ActorSystem, counter: Counter, result: Result) -> None:
     check(message_counts(system).queued, 0)
 
 
-RUNS = {"messages": messages, "callers": callers, "actors": actors}
+RUNS = {"messages": messages, "actors": actors}
 
 
 async def main(work: str, kind: str) -> None:

@@ -13,8 +13,6 @@ import anyio
 TELLS = 200_000
 ASKS = 50_000
 MANY_ACTORS = 20_000
-BRANCHES = 100
-LEAVES = 1_000
 CALLERS = 64
 CALLS = 1_000
 REMOTE_ASKS = 2_500
@@ -23,11 +21,7 @@ REMOTE_TELLS = 100_000
 WARM_UP = 200
 
 NODES = 3
-ENTITY_TURNS = 10
-MANY_ENTITIES = 100_000
 
-CLUSTERS = (3, 5, 10)
-IDLE_NODES = 5
 IDLE_SECONDS = 30.0
 TURNS = 8
 
@@ -36,41 +30,26 @@ CROWD_PROCESSES = 4
 CROWD_ENTITIES = 64
 CROWD_ASKS = 20
 
-DURABLE_ASKS = 1_000
-"""The number of durable asks. They are measured twice, because the first 1 000 commits in a new SQLite file are slower."""
-DURABLE_CALLS = 60
-DURABLE_BUSY_CALLS = 100
-READ_TURNS = 50
-LARGE_STATE_LINES = 20_000
-"""The number of records in the large state, which then has about 1 MB."""
-LARGE_STATE_SECONDS = 1.5
 
 CALL_TURNS = 6
-TURN_SECONDS = 0.1
+TURN_SECONDS = 0.2
 
 WORKFLOW_STEPS = 3
-WORKFLOW_WARM_UP_SECONDS = 2.0
-WORKFLOW_SECONDS = 8.0
-"""Seconds for which workflows are measured. This includes the work that a framework does some seconds after their end."""
-FAN_OUTS = (100, 10_000)
-AGENT_TURNS = 200
+WORKFLOW_WARM_UP_SECONDS = 1.0
+WORKFLOW_SECONDS = {1: 1.5, CALLERS: 5.0}
+"""Seconds for each number of callers. Many callers need longer, so that the work after the end of a workflow counts."""
 
 JOBS = 600
 JOB_LIMIT = 50
-JOB_LIMIT_PER_KEY = 3
-JOB_KEYS = 20
 QUEUED_JOBS = 3_000
 SINGLE_STARTS = 400
 BACKLOGS = (10, 1_000_000)
-LOOP_ROUNDS = 400
 
 PEER_TELLS = 50_000
 PEER_ASKS = 10_000
-PEER_CALLS = 100
 PEER_REMOTE_TELLS = 10_000
 PEER_REMOTE_ASKS = 2_000
 PEER_REMOTE_CALLS = 30
-PEER_DURABLE_CALLS = 15
 
 KIB_PER_PAGE = 4
 

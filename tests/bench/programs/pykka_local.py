@@ -1,18 +1,14 @@
 """The work of `local` on pykka, whose actors are threads.
 
-python -m tests.bench.programs.pykka_local {messages,callers}
+python -m tests.bench.programs.pykka_local
 """
 
 import importlib
-import sys
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Any
 
 from tests.bench.programs.measuring import (
-    CALLERS,
     PEER_ASKS,
-    PEER_CALLS,
     PEER_TELLS,
     WARM_UP,
     Result,
@@ -62,23 +58,10 @@ def messages(result: Result) -> None:
             ref.ask(Get())
 
 
-def callers(result: Result) -> None:
-    refs = [Counter.start() for _ in range(CALLERS)]
-
-    def call(ref: Any) -> int:
-        return sum(ref.ask(Get()) is not None for _ in range(PEER_CALLS))
-
-    with ThreadPoolExecutor(CALLERS) as threads, timed(result, "ask_64_per_s", CALLERS * PEER_CALLS):
-        replies = sum(threads.map(call, refs))
-    check(replies, CALLERS * PEER_CALLS)
-
-
-RUNS = {"messages": messages, "callers": callers}
-
 if __name__ == "__main__":
     measured: Result = {}
     try:
-        RUNS[sys.argv[1]](measured)
+        messages(measured)
     finally:
         pykka.ActorRegistry.stop_all()
     print_result(measured)

@@ -1,4 +1,4 @@
-"""Asks and tells to counters in another process, for the programs `client` and `remote`."""
+"""Asks and tells to counters in another process."""
 
 from __future__ import annotations
 
@@ -15,10 +15,8 @@ M = TypeVar("M")
 Ask = Callable[[str], Awaitable[int]]
 """Asks the counter with a name for its count."""
 
-NAMES = ("warm-up", "a", "c", *(f"b{i}" for i in range(CALLERS)))
-
 BURST = 500
-"""Number of tells after which the sender waits for room, so that its writer runs as often as that of the limit."""
+"""Number of tells after which the sender waits for room, so that its writer can run."""
 
 
 async def warm_up(ask: Ask, ref: ActorRef[M], add: Callable[[], M]) -> None:

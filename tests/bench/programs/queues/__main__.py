@@ -1,4 +1,4 @@
-"""Measures one load on one queue: casty_trio, celery, procrastinate, pgqueuer or dbos.
+"""Measures one load on one queue: casty_trio, celery, procrastinate or pgqueuer.
 
 python -m tests.bench.programs.queues QUEUE tuned [JOBS]      starts, a backlog and an idle queue; one worker with 50 slots
 python -m tests.bench.programs.queues QUEUE default [JOBS]    a backlog of plain functions, with default settings

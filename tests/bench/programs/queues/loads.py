@@ -16,7 +16,7 @@ from tests.bench.programs.queues.work import SLOTS, UNEVEN_WORKERS, Job, Produce
 
 BATCH = 500
 WARM_UP_JOBS = 20
-IDLE_JOBS = 40
+IDLE_JOBS = 15
 DURATIONS = {0.1: 56, 0.5: 16, 2.0: 6, 3.0: 2}
 """The number of uneven jobs for each duration in seconds."""
 
@@ -116,7 +116,7 @@ async def _run_uneven(jobs: Jobs, name: str, late: Sequence[Release]) -> Result:
         raise AssertionError("more jobs have run at once than there are slots")
     seconds = max(run.end for run in runs) - start
     ideal = ideal_seconds(durations, free_at)
-    return {f"{name}_s": seconds, f"ideal_{name}_s": ideal, f"{name}_times": seconds / ideal}
+    return {f"{name}_times": seconds / ideal}
 
 
 def ideal_seconds(durations: Sequence[float], free_at: Sequence[float]) -> float:
