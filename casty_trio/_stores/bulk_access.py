@@ -12,6 +12,7 @@ from contextlib import closing, contextmanager
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeAlias, cast
 
+from casty_trio._stores.layout import Layout
 from casty_trio._stores.postgres.store import MIGRATIONS, PostgresStore
 from casty_trio._stores.runs.tables import LAST_NUMBER
 from casty_trio._stores.sqlite.store import Database, SqliteStore, read_layout
@@ -45,8 +46,8 @@ class BulkAccess(ABC):
     """An expression of SQL for the id of a store."""
 
     @abstractmethod
-    def layout(self) -> int:
-        """Return the schema version of the tables: 0 without tables, and negative for an incomplete copy."""
+    def layout(self) -> Layout:
+        """Return the layout of the tables, which may be missing."""
 
     @abstractmethod
     def migrate(self) -> None:
@@ -107,7 +108,7 @@ class SqliteAccess(BulkAccess):
     def __init__(self, database: Database) -> None:
         self._database = database
 
-    def layout(self) -> int:
+    def layout(self) -> Layout:
         return read_layout(self._database.connection)
 
     def migrate(self) -> None:
@@ -148,7 +149,7 @@ class PostgresAccess(BulkAccess):
         self._connection = connection
         self._driver = connection.driver
 
-    def layout(self) -> int:
+    def layout(self) -> Layout:
         from casty_trio._stores.postgres import layout as postgres_layout
 
         return postgres_layout.read_layout(self._connection)

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from typing import Final, TypeAlias
 
 from casty_trio._stores.bulk_access import BulkAccess, Row, open_bulk_access
-from casty_trio._stores.layout import check_layout
+from casty_trio._stores.layout import check_layout, refuse_newer_layout
 from casty_trio._stores.sqlite.store import MEMORY, MIGRATIONS, Database
 from casty_trio._stores.state_store import StateStore
 from casty_trio.errors import SettingsError
@@ -129,11 +129,13 @@ def copy_store(source: StateStore, target: StateStore, *, messages: bool, now: f
         writer.execute(f"UPDATE casty_store SET layout = {-LAYOUT}")
 
     with open_bulk_access(source, read_only=True) as reader:
-        check_layout(reader.layout(), LAYOUT)
+        check_layout(reader.layout(), MIGRATIONS)
+        refuse_newer_layout(reader.layout(), LAYOUT)  # the copy would lack the added columns
         reader.start_snapshot()
         [(members,)] = reader.execute("SELECT count(*) FROM casty_member")
         with open_bulk_access(target, read_only=False) as writer:
-            if writer.layout() != -LAYOUT:
+            refuse_newer_layout(writer.layout(), LAYOUT)
+            if writer.layout().number != -LAYOUT:
                 writer.migrate()
             _check_empty(writer, tables)  # without a lock first, which would disturb the nodes of a wrong target
             names = ["casty_cluster", "casty_member", *(table.name for table in tables)]

@@ -256,7 +256,8 @@ class SqlRuns(RunStore):
     async def register(self, worker: WorkerRow, queues: Mapping[str, QueueLimits]) -> None:
         declare = f"{ADD_QUEUE} DO UPDATE SET total = excluded.total, per_key = excluded.per_key, is_hidden = false"
         await self._execute(
-            "INSERT INTO casty_worker VALUES (?, ?, ?, ?) ON CONFLICT (uid) DO UPDATE "
+            "INSERT INTO casty_worker (uid, kinds, is_stopping, job_limits) VALUES (?, ?, ?, ?) "
+            "ON CONFLICT (uid) DO UPDATE "
             "SET kinds = excluded.kinds, is_stopping = excluded.is_stopping, job_limits = excluded.job_limits",
             worker.uid,
             to_json(worker.kinds),

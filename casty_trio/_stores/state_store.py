@@ -125,7 +125,7 @@ class StateStore(MemberStore):
         """Like `open`, for a program that only reads. It creates and changes nothing; by default, it calls `open`.
 
         Raises:
-            StoreLayoutError: the tables are missing, or have another layout.
+            StoreLayoutError: the tables are missing, or this release cannot use their layout.
         """
         return await self.open()
 

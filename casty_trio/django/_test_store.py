@@ -59,7 +59,7 @@ def load_snapshot() -> SavedStore | None:
 
 def save_snapshot(snapshot: SavedStore) -> None:
     execute(f"DELETE FROM {table(SNAPSHOTS)}")
-    execute(f"INSERT INTO {table(SNAPSHOTS)} VALUES (:content, :skipped)", **snapshot._asdict())
+    execute(f"INSERT INTO {table(SNAPSHOTS)} (content, skipped) VALUES (:content, :skipped)", **snapshot._asdict())
 
 
 def fetch_from_test_store(statement: str, /, **parameters: object) -> list[Row]:

@@ -9,7 +9,6 @@ from collections.abc import Callable
 from contextlib import closing
 from itertools import count
 from pathlib import Path
-from typing import Any
 
 import anyio
 import psycopg
@@ -17,18 +16,18 @@ import pytest
 import trio
 from psycopg.conninfo import make_conninfo
 
-from casty_trio import ActorSystem, PostgresStore, Settings
+from casty_trio import ActorSystem, ClusteredActorSystem, PostgresStore, Settings
 from casty_trio._base.errors import StoreLayoutError
 from casty_trio._cli.commands import main
-from casty_trio._stores.postgres import store as postgres_store
+from casty_trio._stores import layout
 from casty_trio._stores.records import StateClaim, StateCommit
-from casty_trio._stores.sqlite import store as sqlite_store
 from casty_trio._stores.state_store import StateStore
 from casty_trio._stores.store_urls import parse_store
 from casty_trio.errors import SettingsError, StoreUnavailableError
 from casty_trio.settings import ActorSettings
 from tests.durable.engine.accounts import account, deposit
 from tests.stores.conformance import check_state_store
+from tests.stores.migrations import add_migration, added_columns, run_sql
 from tests.stores.postgres import new_database, query
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow]
@@ -40,19 +39,6 @@ ROLES = count(1)
 def location(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     """The path or the connection string of a store without tables."""
     return str(tmp_path / "state.db") if request.param == "sqlite" else new_database()
-
-
-def run_sql(location: str, script: str) -> list[tuple[Any, ...]]:
-    if not location.endswith(".db"):
-        return query(location, script)
-    with closing(sqlite3.connect(location, isolation_level=None)) as database:
-        return (database.execute if script.startswith("SELECT") else database.executescript)(script).fetchall()
-
-
-def add_migration(monkeypatch: pytest.MonkeyPatch, *statements: str) -> None:
-    """Turn this program into a later version."""
-    monkeypatch.setattr(sqlite_store, "MIGRATIONS", (*sqlite_store.MIGRATIONS, statements))
-    monkeypatch.setattr(postgres_store, "MIGRATIONS", (*postgres_store.MIGRATIONS, ";".join(statements)))
 
 
 ADD_VISITS = (
@@ -141,7 +127,7 @@ async def test_node_refuses_a_newer_layout(
 
 def test_commands_refuse_a_newer_layout(location: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(("state", "migrate", location)) == 0
-    run_sql(location, "UPDATE casty_store SET layout = 9")
+    run_sql(location, "UPDATE casty_store SET layout = 9, oldest_layout = 9")
     for command in (("ls",), ("migrate",), ("migrate", "--sql"), ("delete", "/ann")):
         assert main(("state", command[0], location, *command[1:])) == 1
         assert "layout 9" in capsys.readouterr().err
@@ -151,7 +137,7 @@ def test_only_the_command_migrate_changes_the_layout(
     location: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     trio.run(add_one, location)
-    add_migration(monkeypatch, *ADD_VISITS)
+    add_migration(monkeypatch, *ADD_VISITS, compatible=True)
     for command in (("ls",), ("delete", "/ann")):
         assert main(("state", command[0], location, *command[1:])) == 1
         assert "needs layout 2: run `python -m casty_trio state migrate STORE`" in capsys.readouterr().err
@@ -187,6 +173,79 @@ async def test_role_that_may_not_create_tables_works_after_an_administrator_has_
         await store.open()
     query(database, store.migration_script())
     await check_state_store(lambda: PostgresStore(restricted, schema="bank"))
+
+
+# --- Upgrades ---------------------------------------------------------------------------------------------------------
+
+ADD_MEMBER = "INSERT INTO casty_member VALUES (1, 'host', 1, 'one', '[]', 1, 5)"
+LAYOUTS = "SELECT layout, oldest_layout FROM casty_store"
+
+
+async def test_earlier_release_works_after_a_compatible_migration(
+    location: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    identity = await identity_of(parse_store(location))
+    add_migration(monkeypatch, *added_columns(location), compatible=True)
+    with caplog.at_level("INFO", "casty_trio"):
+        await open_together(location)
+    assert caplog.messages == ["migrated the store from layout 1 to 2; releases with layout 1 or later can use it"]
+    monkeypatch.undo()
+    store = parse_store(location)
+    assert await store.open_read_only() == await store.open_existing() == identity
+    await store.close()
+    await check_state_store(lambda: parse_store(location))
+    assert run_sql(location, LAYOUTS) == [(2, 1)]
+
+
+def test_incompatible_migration_is_refused_until_the_nodes_have_stopped(
+    location: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async def try_beside_a_node() -> None:
+        async with ClusteredActorSystem("shop", store=location) as system:
+            await system.wait_for(1)
+            add_migration(monkeypatch, *ADD_VISITS)
+            add_migration(monkeypatch, compatible=True)
+            with pytest.raises(StoreLayoutError, match="nodes still use the store"):
+                await identity_of(parse_store(location))
+            for command in (("migrate",), ("migrate", "--sql")):
+                assert await anyio.to_thread.run_sync(main, ("state", *command, location)) == 1
+                assert "nodes still use the store" in capsys.readouterr().err
+
+    trio.run(try_beside_a_node)
+    assert main(("state", "ls", location)) == 1
+    assert "stop all its nodes" in capsys.readouterr().err
+    assert main(("state", "migrate", location)) == 0
+    assert run_sql(location, LAYOUTS) == [(3, 2)]
+
+
+def test_row_of_a_killed_node_does_not_prevent_a_migration(location: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert main(("state", "migrate", location)) == 0
+    run_sql(location, ADD_MEMBER)
+    add_migration(monkeypatch, *ADD_VISITS)
+    monkeypatch.setattr(layout, "INTERVAL", 0)
+    assert main(("state", "migrate", location)) == 0
+
+
+def test_printed_migration_fails_if_a_node_has_started_since(monkeypatch: pytest.MonkeyPatch) -> None:
+    database = new_database()
+    PostgresStore(database).migrate()
+    add_migration(monkeypatch, *ADD_VISITS)
+    script = PostgresStore(database).migration_script()
+    query(database, ADD_MEMBER)
+    with pytest.raises(psycopg.Error, match="nodes still use the store"):
+        query(database, script)
+
+
+def test_copy_refuses_columns_that_it_does_not_know(
+    location: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    other = str(tmp_path / "other.db")
+    for each in (location, other):
+        assert main(("state", "migrate", each)) == 0
+    run_sql(location, "UPDATE casty_store SET layout = 2")
+    for stores in ((location, other), (other, location)):
+        assert main(("state", "copy", *stores)) == 1
+        assert "update casty_trio" in capsys.readouterr().err
 
 
 # --- Readers ----------------------------------------------------------------------------------------------------------

@@ -2,15 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Final
 
-from psycopg.errors import InsufficientPrivilege
+from psycopg.errors import InsufficientPrivilege, ObjectInUse
 
 from casty_trio._base.errors import StoreLayoutError
 from casty_trio._base.logs import library_logger
 from casty_trio._base.postgres_schema import CREATE_SCHEMA, DEFAULT_SCHEMA
-from casty_trio._stores.layout import MIGRATE, refuse_unknown_layout
+from casty_trio._stores.layout import (
+    HEARTBEATS,
+    IN_USE,
+    MIGRATE,
+    READ_LAYOUT,
+    Layout,
+    Migrations,
+    check_nodes_stopped,
+    log_migration,
+    missing_migrations,
+)
 from casty_trio._stores.postgres.connection import PostgresConnection, qualify, quote
 
 _log = library_logger("store")
@@ -44,18 +53,27 @@ behind it."""
 
 STORE_TABLE: Final = """\
 CREATE TABLE IF NOT EXISTS casty_store (
-    one boolean PRIMARY KEY DEFAULT true CHECK (one), id text NOT NULL, layout integer NOT NULL
+    one boolean PRIMARY KEY DEFAULT true CHECK (one), id text NOT NULL, layout integer NOT NULL,
+    oldest_layout integer NOT NULL DEFAULT 0
 );
 INSERT INTO casty_store (id, layout) VALUES (md5(random()::text || clock_timestamp()::text), 0) ON CONFLICT DO NOTHING;
 """
 
 MIGRATION: Final = """\
 DO $migration$ BEGIN IF (SELECT layout FROM casty_store) = {layout} - 1 THEN
-{statements};
-UPDATE casty_store SET layout = {layout};
+{guard}{statements};
+{record};
 END IF; END $migration$;
 """
 """Applies one migration. It does nothing if another node has applied the migration while this node waited for `LOCK`."""
+
+REFUSE_NODES: Final = f"""\
+LOCK TABLE casty_member IN EXCLUSIVE MODE;
+IF ({HEARTBEATS}) NOT IN ('', '{{heartbeats}}') THEN
+    RAISE object_in_use USING MESSAGE = '{IN_USE}';
+END IF;
+"""
+"""Fails if a node has written a heartbeat since the script was made. An administrator may run it much later."""
 
 GRANT: Final = r"""DO $grant$ DECLARE relation record; routine regprocedure; BEGIN
 FOR relation IN
@@ -103,35 +121,39 @@ def warn_about_grants(connection: PostgresConnection) -> None:
         )
 
 
-def read_layout(connection: PostgresConnection) -> int:
-    """Return the number of migrations that were applied to the tables; 0 if they are missing or emptied."""
+def read_layout(connection: PostgresConnection) -> Layout:
+    """Return the layout of the tables, which may be missing."""
     if connection.schema not in schemas_with_store(connection):
-        return 0
-    [(layout,)] = connection.execute("SELECT coalesce(max(layout), 0) FROM casty_store")
-    return int(layout)
+        return Layout()
+    [row] = connection.execute(READ_LAYOUT)
+    return Layout(*row)
 
 
-def migrate(connection: PostgresConnection, migrations: Sequence[str]) -> None:
+def migrate(connection: PostgresConnection, migrations: Migrations[str]) -> None:
     """Apply the missing migrations. If there are none, this takes no lock, and needs no right to change anything.
 
     Raises:
-        StoreLayoutError: the layout is newer, or the role may not change the tables.
+        StoreLayoutError: the layout is too new, nodes have to stop first, or the role may not change the tables.
     """
     script = _script(connection, migrations)
     if not script:
         return
     stores = schemas_with_store(connection)
-    is_new = read_layout(connection) == 0
+    found = read_layout(connection)
     try:
         [(has_migrated,)] = connection.execute_script(script + HAS_MIGRATED)
+    except ObjectInUse as error:
+        raise StoreLayoutError(IN_USE) from error
     except InsufficientPrivilege as error:
         raise StoreLayoutError(
             f"this role may not create or change the tables ({error.diag.message_primary}): let an administrator run the "
             f"statements that `{MIGRATE} STORE --sql` prints, or name a schema of this role with schema="
         ) from error
-    if not (is_new and has_migrated):
+    if not has_migrated:
         return
-    if stores and connection.schema not in stores:
+    if found.number > 0:
+        log_migration(found, read_layout(connection))
+    elif stores and connection.schema not in stores:
         _log.warning("created an empty store in the schema %s; other stores are in %s", connection.schema, ", ".join(stores))
     else:
         _log.info(
@@ -139,7 +161,7 @@ def migrate(connection: PostgresConnection, migrations: Sequence[str]) -> None:
         )
 
 
-def migration_script(connection: PostgresConnection, migrations: Sequence[str]) -> str:
+def migration_script(connection: PostgresConnection, migrations: Migrations[str]) -> str:
     """Return the missing migrations for an administrator, with the rights that the role of the connection needs."""
     script = _script(connection, migrations)
     if not script:
@@ -151,16 +173,19 @@ def migration_script(connection: PostgresConnection, migrations: Sequence[str]) 
     return f"BEGIN ISOLATION LEVEL READ COMMITTED;\n{qualify(script, connection.schema)}{grants}COMMIT;\n"
 
 
-def _script(connection: PostgresConnection, migrations: Sequence[str]) -> str:
+def _script(connection: PostgresConnection, migrations: Migrations[str]) -> str:
     found = read_layout(connection)
-    refuse_unknown_layout(found, len(migrations))
-    if found == len(migrations):
+    missing = missing_migrations(found, migrations)
+    if not missing:
         return ""
+    heartbeats = check_nodes_stopped(missing, lambda: connection.execute(HEARTBEATS)[0][0])
     script = LOCK + CREATE_SCHEMA.format(schema=connection.schema)
-    if found == 0:
+    if found.number == 0:
         script += STORE_TABLE
-    for layout, statements in enumerate(migrations[found:], found + 1):
-        script += MIGRATION.format(layout=layout, statements=statements.strip().removesuffix(";"))
+    for each in missing:
+        guard = REFUSE_NODES.format(heartbeats=heartbeats) if each.needs_stop else ""
+        statements = each.sql.strip().removesuffix(";") or "NULL"  # a migration may concern only SQLite
+        script += MIGRATION.format(layout=each.layout.number, guard=guard, statements=statements, record=each.record)
     return script
 
 

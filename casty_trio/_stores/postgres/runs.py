@@ -214,7 +214,7 @@ WITH changed AS (
         AND (SELECT 1 FROM casty_run WHERE {HAS_EVENTS} AND owner = ?::bigint LIMIT 1) IS NULL
     RETURNING number, entries
 )
-INSERT INTO casty_journal SELECT number, entries, ?::bytea FROM changed RETURNING {NOW}
+INSERT INTO casty_journal (run, position, entries) SELECT number, entries, ?::bytea FROM changed RETURNING {NOW}
 """
 
 REMOVE_EXPIRED: Final = f"SELECT casty_remove_runs(ARRAY({EXPIRED.format(now=NOW, lock='FOR UPDATE SKIP LOCKED')}))"

@@ -22,7 +22,7 @@ from casty_trio._base.validation import refuse
 from casty_trio._cluster.membership.member_table import MemberChange
 from casty_trio._stores.age import AGE_COUNTER
 from casty_trio._stores.database_thread import DatabaseConnection
-from casty_trio._stores.layout import check_layout
+from casty_trio._stores.layout import Migrations, check_layout
 from casty_trio._stores.message_order import in_order
 from casty_trio._stores.postgres.runs import RUN_FUNCTIONS, RUN_TABLES, PostgresRuns
 from casty_trio._stores.records import (
@@ -149,7 +149,7 @@ INSERT INTO casty_head DEFAULT VALUES ON CONFLICT DO NOTHING;
 """
 
 # Strings are sorted by their bytes. Other collations differ between operating systems, so a moved index would miss rows.
-MIGRATIONS: Final = ((TABLES + RUN_TABLES).replace(" text", ' text COLLATE "C"') + RUN_FUNCTIONS,)
+MIGRATIONS: Final[Migrations[str]] = ((TABLES + RUN_TABLES).replace(" text", ' text COLLATE "C"') + RUN_FUNCTIONS,)
 """The SQL script of each schema version; see `_stores.layout`.
 
 The scripts run again if somebody has emptied the tables, so each must be idempotent.
@@ -157,7 +157,7 @@ The scripts run again if somebody has emptied the tables, so each must be idempo
 
 CHANGE_MEMBERS: Final = """
 WITH raised AS (
-    INSERT INTO casty_cluster AS c VALUES (?::text, ?::bigint, ?::bigint, ?::text)
+    INSERT INTO casty_cluster AS c (system, version, id, secrets) VALUES (?::text, ?::bigint, ?::bigint, ?::text)
     ON CONFLICT (one) DO UPDATE SET version = excluded.version, id = excluded.id, secrets = excluded.secrets
     WHERE (c.system, c.version + 1) = (excluded.system, excluded.version) AND ?::int = (
         SELECT count(*) FROM (
@@ -169,12 +169,12 @@ WITH raised AS (
 ), removed AS (
     DELETE FROM casty_member WHERE uid = ANY(?::bigint[]) AND EXISTS (SELECT FROM raised)
 ), added AS (
-    INSERT INTO casty_member
+    INSERT INTO casty_member (uid, host, port, node_id, roles, joined, counter)
     SELECT * FROM unnest(?::bigint[], ?::text[], ?::int[], ?::text[], ?::text[], ?::bigint[], ?::bigint[])
     WHERE EXISTS (SELECT FROM raised)
     ON CONFLICT (uid) DO UPDATE SET joined = excluded.joined RETURNING uid
 ), allowed AS (
-    INSERT INTO casty_writer SELECT uid FROM added ON CONFLICT DO NOTHING
+    INSERT INTO casty_writer (uid) SELECT uid FROM added ON CONFLICT DO NOTHING
 )
 SELECT 1 FROM raised
 """
@@ -581,7 +581,8 @@ WITH removed AS (
     WHERE position = ANY(ARRAY(SELECT position FROM casty_event WHERE position = ANY(?::bigint[]) FOR UPDATE SKIP LOCKED))
     RETURNING position, kind, id, revision
 ), recorded AS (
-    INSERT INTO casty_erasure AS x SELECT kind, id, max(revision), 0 FROM removed GROUP BY kind, id ORDER BY kind, id
+    INSERT INTO casty_erasure AS x (kind, id, revision, has_rest)
+    SELECT kind, id, max(revision), 0 FROM removed GROUP BY kind, id ORDER BY kind, id
     ON CONFLICT (kind, id) DO UPDATE SET revision = greatest(x.revision, excluded.revision)
 ), untagged AS (
     DELETE FROM casty_tag WHERE position = ANY(ARRAY(SELECT position FROM removed))
@@ -736,7 +737,7 @@ class PostgresStore(SqlStore):
         """Create the tables, or bring them to the latest layout, as a node does at its start. This blocks.
 
         Raises:
-            StoreLayoutError: the layout is newer, or the role may not change the tables.
+            StoreLayoutError: the layout is too new, nodes have to stop first, or the role may not change the tables.
         """
         from casty_trio._stores.postgres.layout import migrate
 
@@ -749,7 +750,7 @@ class PostgresStore(SqlStore):
         The script also grants the role of the connection string the rights that a node needs.
 
         Raises:
-            StoreLayoutError: the layout is newer.
+            StoreLayoutError: the layout is too new, or nodes have to stop first.
         """
         from casty_trio._stores.postgres.layout import migration_script
 
@@ -784,7 +785,7 @@ class PostgresStore(SqlStore):
         from casty_trio._stores.postgres.layout import read_layout
 
         self._set_schema(connection)
-        check_layout(read_layout(connection), len(MIGRATIONS))
+        check_layout(read_layout(connection), MIGRATIONS)
         self._schema = connection.schema
         [(store_id,)] = connection.execute("SELECT id FROM casty_store")
         return str(store_id)

@@ -29,7 +29,17 @@ from casty_trio._base.validation import refuse
 from casty_trio._cluster.membership.member_table import MemberChange
 from casty_trio._stores.age import AGE_COUNTER
 from casty_trio._stores.database_thread import DatabaseConnection
-from casty_trio._stores.layout import check_layout, refuse_unknown_layout
+from casty_trio._stores.layout import (
+    HEARTBEATS,
+    IN_USE,
+    READ_LAYOUT,
+    Layout,
+    Migrations,
+    check_layout,
+    check_nodes_stopped,
+    log_migration,
+    missing_migrations,
+)
 from casty_trio._stores.message_order import in_order
 from casty_trio._stores.records import (
     LAST_POSITION,
@@ -107,7 +117,8 @@ CALL_TIMEOUT: Final = 30.0
 
 STORE_TABLE: Final = (
     """CREATE TABLE IF NOT EXISTS casty_store (
-        one INTEGER PRIMARY KEY CHECK (one = 1), id TEXT NOT NULL, layout INTEGER NOT NULL
+        one INTEGER PRIMARY KEY CHECK (one = 1), id TEXT NOT NULL, layout INTEGER NOT NULL,
+        oldest_layout INTEGER NOT NULL DEFAULT 0
     )""",
     "INSERT OR IGNORE INTO casty_store (one, id, layout) VALUES (1, lower(hex(randomblob(16))), 0)",
 )
@@ -195,7 +206,7 @@ TABLES: Final = (
     *run_tables("INTEGER PRIMARY KEY AUTOINCREMENT", "BLOB"),
 )
 
-MIGRATIONS: Final[Sequence[Sequence[str]]] = (TABLES,)
+MIGRATIONS: Final[Migrations[Sequence[str]]] = (TABLES,)
 """The SQL statements of each schema version; see `_stores.layout`."""
 
 CLAIM: Final = f"""
@@ -238,16 +249,18 @@ ORDER BY revision LIMIT :limit
 """
 
 SET_ENTRY: Final = """
-INSERT INTO casty_index VALUES (?, ?, ?, ?) ON CONFLICT DO UPDATE SET entry = excluded.entry WHERE entry <> excluded.entry
+INSERT INTO casty_index (kind, id, field, entry) VALUES (?, ?, ?, ?)
+ON CONFLICT DO UPDATE SET entry = excluded.entry WHERE entry <> excluded.entry
 """
 
 RECORD_DELETED: Final = """
-INSERT INTO casty_erasure AS x SELECT kind, id, revision, 0 FROM casty_event WHERE position = ?
+INSERT INTO casty_erasure AS x (kind, id, revision, has_rest)
+SELECT kind, id, revision, 0 FROM casty_event WHERE position = ?
 ON CONFLICT DO UPDATE SET revision = max(x.revision, excluded.revision)
 """
 
 RECORD_ERASED: Final = f"""
-INSERT INTO casty_erasure AS x
+INSERT INTO casty_erasure AS x (kind, id, revision, has_rest)
 SELECT kind, id, revision, EXISTS (SELECT 1 FROM casty_event WHERE kind = :kind AND id = :id LIMIT 1 OFFSET {MAX_ERASED})
 FROM casty_event WHERE kind = :kind AND id = :id ORDER BY revision DESC LIMIT 1
 ON CONFLICT DO UPDATE SET revision = max(x.revision, excluded.revision), has_rest = excluded.has_rest
@@ -428,7 +441,7 @@ class SqliteStore(SqliteTables):
         """Create the tables, or bring them to the latest layout, as a node does at its start. This blocks.
 
         Raises:
-            StoreLayoutError: the layout is newer.
+            StoreLayoutError: the layout is too new, or nodes have to stop first.
         """
         with closing(self.connect(read_only=False)) as database:
             database.create_tables()
@@ -437,13 +450,14 @@ class SqliteStore(SqliteTables):
         """Return the SQL of `migrate`; empty if the layout is the latest. This blocks.
 
         Raises:
-            StoreLayoutError: the layout is newer.
+            StoreLayoutError: the layout is too new, or nodes have to stop first.
         """
-        found = 0
+        found = Layout()
         if Path(self._path).exists():
             with closing(self.connect(read_only=True)) as database:
                 found = read_layout(database.connection)
-        statements = _missing_migrations(found)
+                check_nodes_stopped(missing_migrations(found, MIGRATIONS), database.heartbeats)
+        statements = _migration_statements(found)
         return "".join(f"{each};\n" for each in ("BEGIN IMMEDIATE", *statements, "COMMIT")) if statements else ""
 
     async def close(self) -> None:
@@ -648,18 +662,32 @@ class Database:
     def create_tables(self) -> str:
         """Apply the missing migrations, and return the id of the store."""
 
-        def migrate(connection: sqlite3.Connection) -> None:
+        def migrate(connection: sqlite3.Connection, *, heartbeats: str) -> Layout:
             if self._guard is not None:
                 self._guard.check_index()
-            for statement in _missing_migrations(read_layout(connection)):
+            found = read_layout(connection)
+            needs_stop = any(each.needs_stop for each in missing_migrations(found, MIGRATIONS))
+            if needs_stop and self.heartbeats() not in ("", heartbeats):
+                raise StoreLayoutError(IN_USE)
+            for statement in _migration_statements(found):
                 connection.execute(statement)
+            return found
 
-        self.transact(migrate)
+        with self._watch():  # outside the transaction, which would hold up the heartbeats
+            heartbeats = check_nodes_stopped(missing_migrations(read_layout(self.connection), MIGRATIONS), self.heartbeats)
+        before = self.transact(partial(migrate, heartbeats=heartbeats))
+        if 0 < before.number < len(MIGRATIONS):
+            log_migration(before, read_layout(self.connection))
         return self.check_tables()
 
+    def heartbeats(self) -> str:
+        """Return the result of `HEARTBEATS`."""
+        [(heartbeats,)] = self.connection.execute(HEARTBEATS)
+        return str(heartbeats)
+
     def check_tables(self) -> str:
-        """Return the id of the store. Raises a `StoreLayoutError` unless the tables have the latest schema version."""
-        check_layout(read_layout(self.connection), len(MIGRATIONS))
+        """Return the id of the store. Raises a `StoreLayoutError` unless this release can use the tables as they are."""
+        check_layout(read_layout(self.connection), MIGRATIONS)
         [(identity,)] = self.connection.execute("SELECT id FROM casty_store")
         return str(identity)
 
@@ -731,10 +759,11 @@ def _change_members(database: sqlite3.Connection, system: str, change: MemberCha
     counters = set(database.execute("SELECT uid, counter FROM casty_member"))
     if (name, version) != (system, change.version) or not counters.issuperset(change.counters):
         return False
-    database.execute("INSERT OR REPLACE INTO casty_cluster VALUES (?, ?, ?, ?, 1)", cluster_values(system, change))
+    replace = "INSERT OR REPLACE INTO casty_cluster (system, version, id, secrets) VALUES (?, ?, ?, ?)"
+    database.execute(replace, cluster_values(system, change))
     database.executemany("DELETE FROM casty_member WHERE uid = ?", [(uid,) for uid in change.removed])
     if change.row is not None:
-        insert = "INSERT INTO casty_member VALUES (?, ?, ?, ?, ?, ?, ?)"
+        insert = "INSERT INTO casty_member (uid, host, port, node_id, roles, joined, counter) VALUES (?, ?, ?, ?, ?, ?, ?)"
         database.execute(f"{insert} ON CONFLICT DO UPDATE SET joined = excluded.joined", member_values(change.row))
     return True
 
@@ -743,20 +772,19 @@ def _is_down(database: sqlite3.Connection, member: int) -> bool:
     return member != 0 and database.execute("SELECT 1 FROM casty_member WHERE uid = ?", (member,)).fetchone() is None
 
 
-def read_layout(database: sqlite3.Connection) -> int:
-    """Return the number of migrations that were applied to the tables; 0 if they are missing or emptied."""
+def read_layout(database: sqlite3.Connection) -> Layout:
+    """Return the layout of the tables, which may be missing."""
     if not database.execute("SELECT 1 FROM sqlite_master WHERE name = 'casty_store'").fetchall():
-        return 0
-    [(layout,)] = database.execute("SELECT coalesce(max(layout), 0) FROM casty_store")
-    return int(layout)
+        return Layout()
+    [row] = database.execute(READ_LAYOUT)
+    return Layout(*row)
 
 
-def _missing_migrations(found: int) -> list[str]:
-    """Return the statements that migrate the tables from the schema version ``found`` to the latest one."""
-    refuse_unknown_layout(found, len(MIGRATIONS))
-    statements = [*STORE_TABLE] if found == 0 else []
-    for layout, migration in enumerate(MIGRATIONS[found:], found + 1):
-        statements += [*migration, f"UPDATE casty_store SET layout = {layout}"]
+def _migration_statements(found: Layout) -> list[str]:
+    """Return the statements that migrate the tables from the layout ``found`` to the latest one."""
+    statements = [*STORE_TABLE] if found.number == 0 else []
+    for each in missing_migrations(found, MIGRATIONS):
+        statements += [*each.sql, each.record]
     return statements
 
 
@@ -800,7 +828,7 @@ def _commit_all(database: sqlite3.Connection, commits: Sequence[StateCommit]) ->
         marks = ", ".join(["(?, ?, ?, ?)"] * len(rows))
         values = f"SELECT column1, column2, {AGE_COUNTER} + column3, column4 FROM (VALUES {marks})"
         arguments = [value for each in rows for value in (each.ask_id, each.reply, each.keep, each.message)]
-        database.execute(f"INSERT OR REPLACE INTO casty_reply {values}", arguments)
+        database.execute(f"INSERT OR REPLACE INTO casty_reply (ask, reply, at, message) {values}", arguments)
     return accepted
 
 
@@ -855,7 +883,9 @@ def _commit(database: sqlite3.Connection, commit: StateCommit) -> bool:
     for revision, (event, tags) in enumerate(zip(commit.events, commit.tags, strict=True), first):
         insert = "INSERT INTO casty_event (kind, id, revision, at, event) VALUES (?, ?, ?, ?, ?)"
         position = database.execute(insert, (*key, revision, commit.at, event)).lastrowid
-        database.executemany("INSERT OR IGNORE INTO casty_tag VALUES (?, ?)", [(tag, position) for tag in tags])
+        database.executemany(
+            "INSERT OR IGNORE INTO casty_tag (tag, position) VALUES (?, ?)", [(tag, position) for tag in tags]
+        )
     _commit_messages(database, commit)
     _commit_running(database, commit)
     return True
@@ -865,7 +895,7 @@ def _commit_running(database: sqlite3.Connection, commit: StateCommit) -> None:
     claim = commit.claim
     if commit.started:
         started = [(claim.kind, each, hash_of(each)) for each in commit.started]
-        database.executemany("INSERT OR IGNORE INTO casty_running VALUES (?, ?, ?)", started)
+        database.executemany("INSERT OR IGNORE INTO casty_running (kind, id, hash) VALUES (?, ?, ?)", started)
     if commit.stopped:
         database.executemany(
             "DELETE FROM casty_running WHERE kind = ? AND id = ?", [(claim.kind, each) for each in commit.stopped]
@@ -958,5 +988,6 @@ def _remove_empty(database: sqlite3.Connection, age: int, limit: int) -> int:
     if removed:
         database.executemany("DELETE FROM casty_entity WHERE kind = ? AND id = ?", list(removed))
         database.executemany("DELETE FROM casty_erasure WHERE kind = ? AND id = ?", list(removed))
-        database.execute(f"REPLACE INTO casty_removed VALUES (1, max(?, {REMOVED_REVISION}))", (max(removed.values()),))
+        replace = f"REPLACE INTO casty_removed (id, revision) VALUES (1, max(?, {REMOVED_REVISION}))"
+        database.execute(replace, (max(removed.values()),))
     return len(old)

@@ -1,0 +1,35 @@
+"""What later releases need of the migrations and the statements of this one."""
+
+from __future__ import annotations
+
+import re
+from hashlib import sha256
+from pathlib import Path
+
+import pytest
+
+import casty_trio
+from casty_trio._stores.layout import Compatible
+from casty_trio._stores.postgres import store as postgres_store
+from casty_trio._stores.sqlite import store as sqlite_store
+
+RELEASED = {"sqlite": ["dd629ffa58aa89d0"], "postgres": ["2f279e896a45c4bd"]}
+"""The hash of each migration. Append to the lists, but never change the hash of a published one."""
+
+
+@pytest.mark.parametrize("database", RELEASED)
+def test_released_migrations_are_unchanged(database: str) -> None:
+    migrations = sqlite_store.MIGRATIONS if database == "sqlite" else postgres_store.MIGRATIONS
+    hashes = [sha256(repr(each).encode()).hexdigest()[:16] for each in migrations]
+    assert hashes == RELEASED[database], "existing stores would never get this change: add a migration, and its hash"
+
+
+def test_both_stores_have_the_same_layouts() -> None:
+    for in_sqlite, in_postgres in zip(sqlite_store.MIGRATIONS, postgres_store.MIGRATIONS, strict=True):
+        assert isinstance(in_sqlite, Compatible) == isinstance(in_postgres, Compatible)
+
+
+def test_each_insert_names_its_columns() -> None:
+    without_columns = re.compile(r"(?:INSERT|IGNORE|REPLACE) INTO \S++(?: AS \w+)?+(?!\s+(?:\(|DEFAULT VALUES)).*")
+    sources = (file.read_text(encoding="utf-8") for file in Path(casty_trio.__file__).parent.rglob("*.py"))
+    assert [found for source in sources for found in without_columns.findall(source)] == []
