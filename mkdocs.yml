@@ -72,6 +72,7 @@ nav:
           - The security model: explanation/security.md
   - Reference:
       - Glossary: reference/glossary.md
+      - Known limits: reference/limits.md
       - Fields of results: reference/results.md
       - Errors: reference/errors.md
       - API:

@@ -233,6 +233,11 @@ def message_factory_error(value: object) -> UsageError:
     return UsageError(f"an ask takes a function of the reply ref that makes the message, not {value!r:.200}")
 
 
+def how_to_install(extra: str) -> str:
+    """Return the advice for a missing extra. Its double quotes work in the shells of Windows, too."""
+    return f'in your clone of casty_trio, run pip install ".[{extra}]"'
+
+
 def import_extra(extra: str, *modules: str) -> tuple[Any, ...]:
     """Import modules of a library that is not installed with this package, but with one of its extras.
 
@@ -243,4 +248,4 @@ def import_extra(extra: str, *modules: str) -> tuple[Any, ...]:
         return tuple(map(import_module, modules))
     except ImportError as error:
         library = modules[0].partition(".")[0]
-        raise SettingsError(f"{library} is missing: pip install 'casty-trio[{extra}]' ({error})") from error
+        raise SettingsError(f"{library} is missing: {how_to_install(extra)} ({error})") from error

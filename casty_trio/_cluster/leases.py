@@ -68,7 +68,7 @@ def _check(name: str, ttl: float, env: Env | None) -> None:
 class PostgresLease(Lease):
     """A lease in a row of PostgreSQL. The first call creates the table ``casty_lease``.
 
-    It needs psycopg: ``pip install 'casty-trio[postgres]'``.
+    It needs psycopg from the extra ``postgres``.
 
     Parameters:
         name: name of the lease.
@@ -139,7 +139,7 @@ class PostgresLease(Lease):
 class EtcdLease(Lease):
     """A lease in etcd, version 3.4 or later. It uses the JSON interface of the server.
 
-    It needs httpx: ``pip install 'casty-trio[etcd]'``.
+    It needs httpx from the extra ``etcd``.
 
     Parameters:
         name: name of the lease, and its key in etcd.
@@ -264,7 +264,7 @@ _Spec: TypeAlias = dict[str, Any]
 class KubernetesLease(Lease):
     """A ``Lease`` of ``coordination.k8s.io``. It works only in a pod.
 
-    It needs httpx: ``pip install 'casty-trio[kubernetes]'``, and an account that may get, create and update ``leases`` in
+    It needs httpx from the extra ``kubernetes``, and an account that may get, create and update ``leases`` in
     the namespace. If an operator creates the lease beforehand, with or without a ``spec``, get and update are enough.
 
     Parameters:

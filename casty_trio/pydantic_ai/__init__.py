@@ -1,4 +1,4 @@
-"""Makes the agents of pydantic-ai durable. It needs ``casty-trio[pydantic-ai]``.
+"""Makes the agents of pydantic-ai durable. It needs the extra ``pydantic-ai``.
 
 This package uses only the public API of workflows, so it also shows how to adapt another library.
 """

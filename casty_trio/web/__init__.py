@@ -1,4 +1,4 @@
-"""For Starlette and FastAPI: errors as responses, events as a stream, and the admin app. It needs ``casty-trio[web]``."""
+"""For Starlette and FastAPI: errors as responses, events as a stream, and the admin app. It needs the extra ``web``."""
 
 from casty_trio._base.validation import import_extra as _import_extra
 

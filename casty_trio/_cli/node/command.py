@@ -97,7 +97,7 @@ def add_node_command(commands: Subcommands) -> None:
 def _add_process_options(parser: argparse.ArgumentParser) -> None:
     workers = "run so many nodes as processes, and restart one that ends; each adds its number, from 0, to the ports"
     parser.add_argument("--workers", type=_worker_count, metavar="NUMBER", help=workers)
-    reload = "for development: restart when a Python file below this folder changes; needs casty-trio[reload]"
+    reload = "for development: restart when a Python file below this folder changes; needs the extra reload"
     parser.add_argument("--reload", action="store_true", help=reload)
     parser.add_argument("--log-format", choices=LOG_FORMATS, default="text", help="of the log (default: %(default)s)")
     frozen = "exit if the event loop is blocked for so long, and print where; 'inf' for never (default: %(default)s)"

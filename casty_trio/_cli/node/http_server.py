@@ -35,7 +35,7 @@ log: Log = library_logger("web")
 
 
 def add_http_options(parser: argparse.ArgumentParser) -> None:
-    served = "serve probes, metrics and the dashboard, such as at 127.0.0.1:8558; needs casty-trio[admin]"
+    served = "serve probes, metrics and the dashboard, such as at 127.0.0.1:8558; needs the extra admin"
     parser.add_argument("--http", type=_address, metavar="HOST:PORT", help=served)
     token = f"file with the token of the dashboard (default: the variable {TOKEN_VARIABLE}; without one, a link is printed)"
     parser.add_argument("--http-token-file", type=Path, metavar="FILE", help=token)

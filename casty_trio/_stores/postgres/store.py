@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from casty_trio._base.connection_strings import ConnectionOptions
 from casty_trio._base.env import RealEnv
 from casty_trio._base.refs.entity import hash_of
-from casty_trio._base.validation import refuse
+from casty_trio._base.validation import how_to_install, refuse
 from casty_trio._cluster.membership.member_table import MemberChange
 from casty_trio._stores.age import AGE_COUNTER
 from casty_trio._stores.database_thread import DatabaseConnection
@@ -682,7 +682,7 @@ class PostgresStore(SqlStore):
         try:
             from casty_trio._stores.postgres.connection import PostgresConnection
         except ImportError as error:
-            raise UsageError("PostgresStore needs psycopg: pip install 'casty_trio[postgres]'") from error
+            raise UsageError(f"PostgresStore needs psycopg: {how_to_install('postgres')}") from error
         if not isinstance(dsn, str) or not dsn:
             refuse("dsn", dsn, "a connection string such as 'postgresql://user@host/database'")
         options = ConnectionOptions(dsn, schema, password)

@@ -97,7 +97,7 @@ class _AwsDiscovery(ABC):
 class Ec2Discovery(_AwsDiscovery):
     """Finds the running EC2 instances with a tag. Returns their private addresses.
 
-    It needs botocore: ``pip install 'casty-trio[aws]'``, and a role that allows ``ec2:DescribeInstances``.
+    It needs botocore from the extra ``aws``, and a role that allows ``ec2:DescribeInstances``.
 
     Parameters:
         service: the value of the tag.
@@ -151,7 +151,7 @@ class Ec2Discovery(_AwsDiscovery):
 class EcsDiscovery(_AwsDiscovery):
     """Finds the running tasks of an ECS service. The tasks need the network mode ``awsvpc``.
 
-    It needs botocore: ``pip install 'casty-trio[aws]'``, and a role that allows ``ecs:ListTasks`` and ``ecs:DescribeTasks``.
+    It needs botocore from the extra ``aws``, and a role that allows ``ecs:ListTasks`` and ``ecs:DescribeTasks``.
 
     Parameters:
         service: the name of the service.

@@ -36,7 +36,7 @@ RETRIES: Final = 2
 class AzureTableDiscovery(NodeDirectory):
     """Finds the nodes in a table of Azure Storage, and registers this node there.
 
-    It needs azure-data-tables: ``pip install 'casty-trio[azure]'``. The identity of the process needs the role "Storage
+    It needs azure-data-tables from the extra ``azure``. The identity of the process needs the role "Storage
     Table Data Contributor"; for ``read_only``, "Storage Table Data Reader".
 
     Parameters:

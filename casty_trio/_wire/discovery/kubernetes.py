@@ -181,7 +181,7 @@ class KubernetesApi:
 class Kubernetes:
     """Finds the pods behind a service by the Kubernetes API. It works only in a pod.
 
-    It needs httpx: ``pip install 'casty-trio[kubernetes]'``, and an account that may list ``endpointslices`` of
+    It needs httpx from the extra ``kubernetes``, and an account that may list ``endpointslices`` of
     ``discovery.k8s.io`` in the namespace (or get ``endpoints``).
 
     Parameters:

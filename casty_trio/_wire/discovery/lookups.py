@@ -266,7 +266,7 @@ class DnsService(NodeDirectory):
     The records contain host names. If the calling node announces an IP address, it gets the addresses behind them, because
     nodes find each other only by the addresses that they announce.
 
-    It needs dnspython: ``pip install 'casty-trio[dns]'``.
+    It needs dnspython from the extra ``dns``.
 
     Parameters:
         name: the name of the records, such as ``_casty._tcp.shop.internal``: the name of the port, then that of the service.

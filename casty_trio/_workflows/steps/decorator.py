@@ -198,7 +198,7 @@ def step(
             has ended. Waiting for this limit or for ``rate`` is no failure, and can be cancelled even with ``shield``.
         process: whether a plain ``def`` runs in a child process, where it may crash, hang or hold the GIL. The process is
             killed at ``timeout`` or a cancellation. The step gets copies of its arguments, but no attributes of ``self``,
-            and cannot call entities. It needs ``casty-trio[process]``.
+            and cannot call entities. It needs the extra ``process``.
 
     Raises:
         SettingsError: a value is not allowed.

@@ -31,7 +31,7 @@ def admin_app(
     actions: bool = False,
     is_ready: Callable[[], bool] | None = None,
 ) -> Starlette:
-    """Create an ASGI app with probes, metrics, a JSON API and the dashboard. It needs ``casty-trio[admin]``.
+    """Create an ASGI app with probes, metrics, a JSON API and the dashboard. It needs the extra ``admin``.
 
     ``/live``, ``/ready`` and ``/metrics`` are open to everybody. The other routes need a token, also on loopback. See
     [the routes](metrics.md#the-admin-app).
