@@ -330,7 +330,7 @@ class AskTimeoutError(AskError, TimeoutError):
         node: the id of the node that had the message; None outside a cluster, or if it is unknown.
         waited_for: one of ``"mailbox"``, ``"stash"``, ``"handler"``, ``"store"``, ``"move"``, ``"host"``, ``"reply"``,
             ``"node"`` and ``"connection"``; None if it is unknown.
-            [Why an ask timed out](../how-to/troubleshoot.md#asks-time-out) explains them.
+            [Why an ask timed out](../../how-to/troubleshoot.md#asks-time-out) explains them.
     """
 
     node: str | None = None

@@ -21,7 +21,7 @@ log: Log = library_logger("web")
 def install(app: Starlette, *, statuses: Mapping[type[ApplicationError], int] | None = None) -> None:
     """Let an app turn the errors of calls into responses, and stop its server if its lifespan fails after the start.
 
-    [HTTP responses](entities.md#http-responses) lists them. The app's own handler for a class of errors takes precedence.
+    [HTTP responses](../entities.md#http-responses) lists them. The app's own handler for a class of errors takes precedence.
 
     Parameters:
         app: an app of Starlette or FastAPI that has not started.

@@ -43,7 +43,7 @@ class Inspector:
     """Shows what happens in the whole cluster. Get it from ``system.inspector`` or ``client.inspector``.
 
     Each query returns within a second. Members that do not reply in time are named in ``silent``. A query
-    starts no entity and changes nothing. The results are [frozen records](results.md).
+    starts no entity and changes nothing. The results are [frozen records](../results.md).
 
     A client needs ``AccessSettings(client_inspect=...)`` on the nodes. For the methods that change something, such as
     `retry`, `pause_queue` and `drain`, it needs ``client_operate``. The node logs each of these calls.

@@ -34,7 +34,7 @@ def admin_app(
     """Create an ASGI app with probes, metrics, a JSON API and the dashboard. It needs the extra ``admin``.
 
     ``/live``, ``/ready`` and ``/metrics`` are open to everybody. The other routes need a token, also on loopback. See
-    [the routes](metrics.md#the-admin-app).
+    [the routes](../metrics.md#the-admin-app).
 
     Parameters:
         system: the node or client, or a function that returns it, or None while there is none. By default, the app takes it
