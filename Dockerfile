@@ -2,9 +2,13 @@
 #
 #     docker build -t casty-trio .
 #
-# The image of a program adds its modules, and names the classes or functions that the node serves:
+# The image of a program adds its dependencies and modules, and names the classes or functions that the node serves:
 #
 #     FROM casty-trio
+#     COPY requirements.txt .
+#     USER root
+#     RUN pip install --no-cache-dir --requirement requirements.txt
+#     USER 10001:10001
 #     COPY shop/ shop/
 #     CMD ["node", "shop.main:start"]
 #

@@ -73,6 +73,7 @@ from casty_trio._base.restart_strategies import (
     RestForOneStrategy,
     SupervisionStrategy,
 )
+from casty_trio._base.version import __version__ as __version__
 from casty_trio._client.client import ClusterClient
 from casty_trio._client.sync_client import SyncClient, SyncEntity, SyncWorkflowHandle
 from casty_trio._cluster.membership.split_brain_strategies import (

@@ -50,6 +50,49 @@ jobs:
       - run: python -m pip install --constraint constraints.txt nox uv
       - run: nox --error-on-missing-interpreters -s ${{ matrix.session }} -- ${{ matrix.arguments }}
 
+  servers:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - uses: mamba-org/setup-micromamba@v2
+      - run: micromamba create --yes --prefix "$PWD/.nox/kubernetes" --channel conda-forge kubernetes-server etcd
+      - run: npm install --global azurite@3.35.0
+      - run: sudo apt-get update && sudo apt-get install --yes pgbouncer prometheus # the runner has Chromium
+      - run: python -m pip install --constraint constraints.txt nox uv
+      - run: nox -s tests -- servers
+
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.13"
+      - run: python -m pip install --constraint constraints.txt nox uv
+      - run: nox -s tests
+
+  windows: # the tests of `nox -s wine`; the others need packages that Windows lacks, such as uvloop
+    runs-on: windows-2025
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.13"
+      - run: python -m pip install --constraint constraints.txt . pytest pytest-timeout
+      - run: python -m pytest --noconftest tests/windows
+
   image:
     runs-on: ubuntu-24.04
     timeout-minutes: 15
@@ -64,6 +107,13 @@ jobs:
           curl --fail --retry 30 --retry-delay 1 --retry-all-errors http://127.0.0.1:8558/ready
           docker stop node
           test "$(docker wait node)" = 0
+      - name: The image of the deploy guide has its dependencies, and runs without root
+        run: |
+          mkdir -p "$RUNNER_TEMP/program/shop"
+          sed -n '/^FROM casty-trio/,/^CMD/p' docs/how-to/deploy.md >"$RUNNER_TEMP/program/Dockerfile"
+          echo tenacity >"$RUNNER_TEMP/program/requirements.txt"
+          docker build --tag shop "$RUNNER_TEMP/program"
+          docker run --entrypoint python shop -c "import casty_trio, os, tenacity; assert os.getuid() == 10001"
 
   weekly:
     name: ${{ matrix.session }}

@@ -20,6 +20,7 @@ import msgspec
 from casty_trio._base.env import Env, RealEnv
 from casty_trio._base.refs.address import format_address
 from casty_trio._base.validation import import_extra
+from casty_trio._base.version import __version__
 from casty_trio._cli.cluster import calls
 from casty_trio._cli.cluster.member_removal import add_removal_arguments, down, drain
 from casty_trio._cli.cluster.queues import add_queue_commands
@@ -119,6 +120,7 @@ def _parser() -> argparse.ArgumentParser:
         description="Run nodes, inspect clusters, and create secrets and certificates. Options may also come from "
         "environment variables, such as CASTY_NODE_ID for --node-id.",
     )
+    parser.add_argument("--version", action="version", version=f"casty-trio {__version__}")
     commands = parser.add_subparsers(required=True, metavar="COMMAND")
 
     def client_command(name: str, run: ClientCommand, help_text: str, *, has_json: bool = True) -> argparse.ArgumentParser:
@@ -158,16 +160,20 @@ def _parser() -> argparse.ArgumentParser:
     ping = "connect to each node of a cluster, and print the time; exit with 1 if a node does not reply"
     client_command("ping", ping_nodes, ping)
     add_node_command(commands)
-    discover = commands.add_parser("discover", help="print the nodes that a discovery finds; exit with 1 if it finds none")
-    discover.set_defaults(run=_discover)
-    discover.add_argument("discovery", nargs="?", metavar="KIND:NAME", help=f"{DISCOVERY}; without it, CASTY_DISCOVERY")
-    discover.add_argument("--json", action="store_true", help="as JSON, for programs")
+    _add_discover(commands)
     state_commands = add_state_commands(commands)
     add_message_commands(state_commands)
     add_deletion_commands(state_commands)
     commands.add_parser("secret", help="print a new shared secret").set_defaults(run=_secret)
     _add_cert(commands)
     return parser
+
+
+def _add_discover(commands: Subcommands) -> None:
+    discover = commands.add_parser("discover", help="print the nodes that a discovery finds; exit with 1 if it finds none")
+    discover.set_defaults(run=_discover)
+    discover.add_argument("discovery", nargs="?", metavar="KIND:NAME", help=f"{DISCOVERY}; without it, CASTY_DISCOVERY")
+    discover.add_argument("--json", action="store_true", help="as JSON, for programs")
 
 
 def _add_cert(commands: Subcommands) -> None:

@@ -41,7 +41,8 @@ class OptionParser(argparse.ArgumentParser):
         overridden = self._overridden_options(given)
         from_variables: list[str] = []
         for action in self._actions:
-            if action.option_strings and action.dest != "help" and overridden.isdisjoint(action.option_strings):
+            has_variable = action.option_strings and action.dest not in ("help", "version")
+            if has_variable and overridden.isdisjoint(action.option_strings):
                 name = action.option_strings[-1]
                 variable = f"CASTY_{name.removeprefix('--').replace('-', '_').upper()}"
                 if value := RealEnv().variable(variable):

@@ -411,17 +411,24 @@ def _peer_uris(tls: ssl.SSLObject) -> tuple[str, ...]:
     return tuple(value for kind, value in names if kind == "URI")
 
 
+def _reason(error: OSError) -> str:
+    """The reason that OpenSSL or the operating system gives, in lowercase words."""
+    cause = error.reason if isinstance(error, ssl.SSLError) else error.strerror
+    # Python has no names for the reasons of a newer OpenSSL. Its text is then "[SSL] the reason (_ssl.c:123)".
+    text = cause or str(error).removeprefix("[SSL] ").partition(" (_ssl.c:")[0]
+    return text.replace("_", " ").lower()
+
+
 def _explain_read(error: ssl.SSLError) -> str:
     """Describe an error of TLS after the handshake."""
-    if error.reason in ("DECRYPTION_FAILED_OR_BAD_RECORD_MAC", "RECORD_LAYER_FAILURE"):  # depending on the OpenSSL
+    if _reason(error) in ("decryption failed or bad record mac", "record layer failure"):  # depending on the OpenSSL
         return "the bytes of the peer were changed on their way: they cannot be decrypted"
     return explain(error)
 
 
 def explain(error: OSError) -> str:
     """Return a readable reason for a failed TLS handshake or an unreadable certificate file, for error messages."""
-    cause = error.reason if isinstance(error, ssl.SSLError) else error.strerror
-    reason = (cause or str(error)).replace("_", " ").lower()
+    reason = _reason(error)
     if isinstance(error, ssl.SSLCertVerificationError):
         message = escaped(error.verify_message)
         if error.verify_code in UNKNOWN_AUTHORITY:

@@ -48,7 +48,7 @@ class ResourceUsage:
 
 def open_files() -> int:
     """Number of open files of this process, including sockets."""
-    return len(os.listdir("/proc/self/fd"))
+    return len(os.listdir("/dev/fd"))
 
 
 async def isolate(proxy: FaultProxy, client: ClusterClient, carts: Carts, seconds: float) -> None:

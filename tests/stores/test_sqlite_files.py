@@ -21,6 +21,8 @@ from tests.long_cases import long_after
 
 pytestmark = pytest.mark.anyio
 
+NEEDS_LINUX = pytest.mark.skipif(sys.platform != "linux", reason="needs the open file description locks of Linux")
+
 CLAIM = StateClaim("account", "ann", 1)
 
 READ = """
@@ -58,6 +60,7 @@ async def open_store(path: Path) -> SqliteStore:
     return store
 
 
+@NEEDS_LINUX
 @pytest.mark.parametrize("name", ["bank.db", "link.db"])
 async def test_commits_stay_visible_after_the_program_has_read_all_files(tmp_path: Path, name: str) -> None:
     """D3."""
@@ -91,6 +94,7 @@ async def test_closed_store_leaves_no_log_and_no_descriptor(tmp_path: Path) -> N
     assert not [each for each in files_in(Path("/dev/fd")) if each.resolve().parent == tmp_path]
 
 
+@NEEDS_LINUX
 async def test_transaction_that_has_lost_its_locks_fails_only_if_another_process_could_write(tmp_path: Path) -> None:
     store = await open_store(tmp_path / "bank.db")
 
@@ -127,6 +131,7 @@ async def test_no_change_is_lost_if_the_log_is_deleted(tmp_path: Path, suffixes:
         assert [await system.ask(system.spawn(account(name)), Balance, timeout=30) for name in ("ann", "bob")] == [3, 3]
 
 
+@NEEDS_LINUX
 async def test_store_does_not_join_a_connection_whose_index_was_replaced(tmp_path: Path) -> None:
     previous, store = await open_store(tmp_path / "bank.db"), SqliteStore(tmp_path / "bank.db")
     (tmp_path / "bank.db-shm").unlink()
