@@ -88,8 +88,7 @@ def missing_migrations(found: Layout, migrations: Migrations[Sql]) -> list[Missi
         raise StoreLayoutError(
             "the store is an incomplete copy: wait for its end, or run `python -m casty_trio state copy` again"
         )
-    if found.oldest > len(migrations):
-        refuse_newer_layout(found, len(migrations))
+    refuse_incompatible_layout(found, len(migrations))
     missing: list[MissingMigration[Sql]] = []
     oldest = found.oldest
     for number, migration in enumerate(migrations[found.number :], found.number + 1):
@@ -100,6 +99,12 @@ def missing_migrations(found: Layout, migrations: Migrations[Sql]) -> list[Missi
             oldest = number
             missing.append(MissingMigration(migration, Layout(number, oldest), needs_stop=found.number > 0))
     return missing
+
+
+def refuse_incompatible_layout(found: Layout, latest: int) -> None:
+    """Raise a `StoreLayoutError` if a migration has locked out the releases with the layout ``latest``."""
+    if found.oldest > latest:
+        refuse_newer_layout(found, latest)
 
 
 def refuse_newer_layout(found: Layout, latest: int) -> None:

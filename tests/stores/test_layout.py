@@ -218,6 +218,37 @@ def test_incompatible_migration_is_refused_until_the_nodes_have_stopped(
     assert run_sql(location, LAYOUTS) == [(3, 2)]
 
 
+async def test_system_without_heartbeats_cannot_write_to_sqlite_after_an_incompatible_migration(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    location = str(tmp_path / "state.db")
+    async with ActorSystem(store=location, settings=Settings(ActorSettings(grace=0.1))) as system:
+        ann = system.spawn(account("ann"))
+        await system.ask(ann, deposit(1), timeout=10)
+        add_migration(monkeypatch, "UPDATE casty_entity SET state = state")  # changes only rows
+        await identity_of(parse_store(location))
+        monkeypatch.undo()
+        with pytest.raises(StoreUnavailableError, match="update casty_trio"):
+            await system.ask(ann, deposit(1), timeout=2)
+    assert run_sql(location, "SELECT revision FROM casty_entity") == [(1,)]
+
+
+async def test_system_without_heartbeats_prevents_an_incompatible_migration_of_its_schema(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    database = new_database()
+    async with ActorSystem(store=database) as system:
+        await system.ask(system.spawn(account("ann")), deposit(1), timeout=10)
+        await identity_of(PostgresStore(database, schema="other"))
+        add_migration(monkeypatch, *added_columns(database), compatible=True)
+        await identity_of(PostgresStore(database))
+        add_migration(monkeypatch, *ADD_VISITS)
+        await identity_of(PostgresStore(database, schema="other"))
+        with pytest.raises(StoreLayoutError, match=r"nodes still use the store.*process ids \d+"):
+            await identity_of(PostgresStore(database))
+    assert await add_one(database) == 2
+
+
 def test_row_of_a_killed_node_does_not_prevent_a_migration(location: str, monkeypatch: pytest.MonkeyPatch) -> None:
     assert main(("state", "migrate", location)) == 0
     run_sql(location, ADD_MEMBER)

@@ -85,6 +85,11 @@ class PostgresConnection:
             self.close()
             raise
 
+    @property
+    def has_own_session(self) -> bool:
+        """Whether the connection is direct, without a pooler."""
+        return self._prepared is not None
+
     def close(self) -> None:
         self.driver.close()
 

@@ -16,6 +16,7 @@ from casty_trio._stores.layout import (
     READ_LAYOUT,
     Layout,
     Migrations,
+    check_layout,
     check_nodes_stopped,
     log_migration,
     missing_migrations,
@@ -67,13 +68,27 @@ END IF; END $migration$;
 """
 """Applies one migration. It does nothing if another node has applied the migration while this node waited for `LOCK`."""
 
+USERS_LOCK: Final = 721511033
+"""The first key of an advisory lock that the open connections of a store share. The second one is the oid of its table."""
+
+REGISTER_USER: Final = f"SELECT pg_advisory_lock_shared({USERS_LOCK}, tableoid::int)::text FROM casty_store"
+
 REFUSE_NODES: Final = f"""\
+BEGIN
+    PERFORM pg_advisory_xact_lock({USERS_LOCK}, tableoid::int) FROM casty_store;
+EXCEPTION WHEN lock_not_available THEN
+    RAISE object_in_use USING MESSAGE = concat('{IN_USE}', (
+        SELECT ', and its clients. Their sessions in PostgreSQL have the process ids ' || string_agg(pid::text, ', ')
+        FROM pg_locks JOIN pg_database d ON d.oid = database, casty_store s
+        WHERE (locktype, datname, classid, objid) = ('advisory', current_database(), {USERS_LOCK}, s.tableoid)
+    ));
+END;
 LOCK TABLE casty_member IN EXCLUSIVE MODE;
 IF ({HEARTBEATS}) NOT IN ('', '{{heartbeats}}') THEN
     RAISE object_in_use USING MESSAGE = '{IN_USE}';
 END IF;
 """
-"""Fails if a node has written a heartbeat since the script was made. An administrator may run it much later."""
+"""Fails if the store is open, or a node has written a heartbeat since the script was made, which may be long ago."""
 
 GRANT: Final = r"""DO $grant$ DECLARE relation record; routine regprocedure; BEGIN
 FOR relation IN
@@ -129,6 +144,18 @@ def read_layout(connection: PostgresConnection) -> Layout:
     return Layout(*row)
 
 
+def hold_layout(connection: PostgresConnection, migrations: Migrations[str]) -> None:
+    """Check the layout, and prevent incompatible migrations until the connection closes, unless it uses a pooler.
+
+    Raises:
+        StoreLayoutError: this release cannot use the tables as they are.
+    """
+    check_layout(read_layout(connection), migrations)
+    if connection.has_own_session:  # a pooler would keep the lock after the end of this program
+        connection.execute(REGISTER_USER)
+        check_layout(read_layout(connection), migrations)  # a migration may have got the lock first
+
+
 def migrate(connection: PostgresConnection, migrations: Migrations[str]) -> None:
     """Apply the missing migrations. If there are none, this takes no lock, and needs no right to change anything.
 
@@ -143,7 +170,7 @@ def migrate(connection: PostgresConnection, migrations: Migrations[str]) -> None
     try:
         [(has_migrated,)] = connection.execute_script(script + HAS_MIGRATED)
     except ObjectInUse as error:
-        raise StoreLayoutError(IN_USE) from error
+        raise StoreLayoutError(error.diag.message_primary) from error
     except InsufficientPrivilege as error:
         raise StoreLayoutError(
             f"this role may not create or change the tables ({error.diag.message_primary}): let an administrator run the "

@@ -22,7 +22,7 @@ from casty_trio._base.validation import how_to_install, refuse
 from casty_trio._cluster.membership.member_table import MemberChange
 from casty_trio._stores.age import AGE_COUNTER
 from casty_trio._stores.database_thread import DatabaseConnection
-from casty_trio._stores.layout import Migrations, check_layout
+from casty_trio._stores.layout import Migrations
 from casty_trio._stores.message_order import in_order
 from casty_trio._stores.postgres.runs import RUN_FUNCTIONS, RUN_TABLES, PostgresRuns
 from casty_trio._stores.records import (
@@ -782,10 +782,10 @@ class PostgresStore(SqlStore):
 
         Later connections use the PostgreSQL schema in which the tables were found.
         """
-        from casty_trio._stores.postgres.layout import read_layout
+        from casty_trio._stores.postgres.layout import hold_layout
 
         self._set_schema(connection)
-        check_layout(read_layout(connection), MIGRATIONS)
+        hold_layout(connection, MIGRATIONS)
         self._schema = connection.schema
         [(store_id,)] = connection.execute("SELECT id FROM casty_store")
         return str(store_id)

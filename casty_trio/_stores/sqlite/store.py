@@ -39,6 +39,7 @@ from casty_trio._stores.layout import (
     check_nodes_stopped,
     log_migration,
     missing_migrations,
+    refuse_incompatible_layout,
 )
 from casty_trio._stores.message_order import in_order
 from casty_trio._stores.records import (
@@ -702,7 +703,7 @@ class Database:
         with self._turn(), self._watch():
             try:
                 self._begin()
-                self._drop_statistics()
+                self._check_schema()
                 result = work(self.connection)
                 self.connection.execute("COMMIT")
             except BaseException:
@@ -721,19 +722,23 @@ class Database:
         finally:
             self.waits_for_writer = False
 
+    def _check_schema(self) -> None:
+        """React to a change of the schema. Raises a `StoreLayoutError` if a later release has locked this one out."""
+        [(version,)] = self.connection.execute("PRAGMA schema_version")
+        if version != self._schema_version:
+            refuse_incompatible_layout(read_layout(self.connection), len(MIGRATIONS))
+            self._drop_statistics()
+            self._schema_version = version
+
     def _drop_statistics(self) -> None:
         """Delete the results of an application's ``ANALYZE`` for the tables of the store.
 
         Statistics of a short queue would make SQLite scan a long one. A connection loads them only with the schema.
         """
         execute = self.connection.execute
-        [(version,)] = execute("PRAGMA schema_version")
-        if version == self._schema_version:
-            return
         for (table,) in execute("SELECT name FROM sqlite_master WHERE name GLOB 'sqlite_stat[14]'").fetchall():
             execute(f"DELETE FROM {table} WHERE tbl GLOB 'casty_*'")
             execute("PRAGMA writable_schema = RESET")  # only loads the schema again
-        self._schema_version = version
 
     def _watch(self) -> AbstractContextManager[None]:
         return nullcontext() if self._guard is None else self._guard.watch()
@@ -785,6 +790,8 @@ def _migration_statements(found: Layout) -> list[str]:
     statements = [*STORE_TABLE] if found.number == 0 else []
     for each in missing_migrations(found, MIGRATIONS):
         statements += [*each.sql, each.record]
+        if each.needs_stop:  # open connections check the layout only after a change of the schema
+            statements += ["CREATE VIEW casty_migrated AS SELECT 1", "DROP VIEW casty_migrated"]
     return statements
 
 
