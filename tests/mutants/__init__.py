@@ -1894,6 +1894,18 @@ MUTANTS += [
         ("RunTaker._has_room", "run.queue in self._take.skipped_queues", "False"),
     ),
     _mutant(
+        "D5-rollback",
+        "a compatible migration locks the earlier release out",
+        "stores/test_layout.py::test_earlier_release_works_after_a_compatible_migration[trio-sqlite]",
+        ("missing_migrations", "found.oldest > len(migrations)", "True"),
+    ),
+    _mutant(
+        "D5-migration",
+        "an incompatible migration is applied under running nodes",
+        "stores/test_layout.py::test_incompatible_migration_is_refused_until_the_nodes_have_stopped[sqlite]",
+        ("missing_migrations", "found.number > 0", "False"),
+    ),
+    _mutant(
         "F7-damage",
         "a damaged row fails each exchange",
         "workflows/worker/test_odd_rows.py::test_damaged_row_pauses_only_its_own_workflow",

@@ -184,6 +184,7 @@ LAYOUTS = "SELECT layout, oldest_layout FROM casty_store"
 async def test_earlier_release_works_after_a_compatible_migration(
     location: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
+    """D5: only an incompatible layout makes the store unavailable."""
     identity = await identity_of(parse_store(location))
     add_migration(monkeypatch, *added_columns(location), compatible=True)
     with caplog.at_level("INFO", "casty_trio"):
@@ -200,6 +201,8 @@ async def test_earlier_release_works_after_a_compatible_migration(
 def test_incompatible_migration_is_refused_until_the_nodes_have_stopped(
     location: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    """D5: a later release does not lock running nodes out."""
+
     async def try_beside_a_node() -> None:
         async with ClusteredActorSystem("shop", store=location) as system:
             await system.wait_for(1)
