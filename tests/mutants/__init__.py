@@ -1897,7 +1897,7 @@ MUTANTS += [
         "D5-rollback",
         "a compatible migration locks the earlier release out",
         "stores/test_layout.py::test_earlier_release_works_after_a_compatible_migration[trio-sqlite]",
-        ("missing_migrations", "found.oldest > len(migrations)", "True"),
+        ("refuse_incompatible_layout", "found.oldest > latest", "True"),
     ),
     _mutant(
         "D5-migration",
