@@ -37,6 +37,7 @@ CALLS = {
 SQLITE = {OURS: "calls_casty_trio sqlite", "casty": "calls_casty sqlite"}
 WORKFLOWS = {OURS: "workflows postgres", "Restate": "calls_restate", "DBOS": "calls_dbos workflows"}
 QUEUES = {name: f"queues {name.lower()} tuned" for name in (OURS, "Celery", "Procrastinate", "PgQueuer")}
+PLAIN_JOBS = {name: f"queues {name.lower()} default" for name in (OURS, "Celery", "Procrastinate")}
 UNEVEN = {name: f"queues {name.lower()} uneven" for name in (OURS, "Celery")}
 SPAWNING = {OURS: "local actors plain"}
 MONITORED = {OURS: "monitored_calls"}
@@ -69,6 +70,7 @@ TABLES: Mapping[str, Sequence[Row]] = {
     ),
     "Jobs": (
         Row("Jobs per second", "jobs_per_s", QUEUES, in_readme=True),
+        Row("... plain `def`, with default settings", "jobs_per_s", PLAIN_JOBS, in_readme=True),
         Row("Single starts per second", "starts_per_s", QUEUES, in_readme=True),
         Row("Starts in bulk per second", "bulk_starts_per_s", QUEUES, in_readme=True),
         Row("CPU time of all processes for a job, in ms", "cpu_ms", QUEUES),
