@@ -126,6 +126,7 @@ async def test_one_warning_counts_the_messages_that_remain_after_the_grace_perio
     assert GRACE <= anyio.current_time() - started < GRACE + 1
     [warning] = [each for each in warnings_in(caplog) if "unhandled" in each]
     assert f"with {50 - len(shop.started)} unhandled messages, for /pay" in warning
+    assert "raise ActorSettings.grace" in warning
 
 
 @pytest.mark.parametrize(("place", "count"), [*((place, 0) for place in PLACES), ("plain actor", 50)])
@@ -174,6 +175,7 @@ async def test_an_endless_chain_of_pipes_ends_with_a_warning(
         await fill(system, spawn_at(system, place, Behaviors.receive(receive)), 1)
     [warning] = warnings_in(caplog)
     assert ("background tasks: 1" if place == "entity" else "1 unhandled messages, for /pay") in warning
+    assert place == "entity" or warning.endswith("in one pipe_to_self")
 
 
 async def test_a_cancellation_waits_for_no_mailbox(autojump_clock: MockClock) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any, Final, TypeAlias
 
 import anyio
 from anyio.lowlevel import checkpoint_if_cancelled
@@ -24,6 +24,12 @@ from casty_trio._cluster.sharding.leaving import ShardHandOver
 from casty_trio._node.runtime.polling import wait_until
 
 Cell: TypeAlias = ActorCell[Any]
+
+GRACE_ADVICE: Final = "raise ActorSettings.grace, or send less"
+LATE_ADVICE: Final = (
+    "they came after the stop had begun. Send to the actors of a current listing, and await all steps of a request in one "
+    "pipe_to_self"
+)
 
 
 class MailboxDrain:
@@ -70,8 +76,9 @@ class MailboxDrain:
         lost = {cell.path: count for cell, total in self._accepted.items() if (count := total - _count_handled(cell)) > 0}
         self._accepted.clear()
         if lost:
-            text = "this node has stopped with %d unhandled messages, for %.200s: raise ActorSettings.grace, or send less"
-            self._node.cluster_log.warning(text, sum(lost.values()), ", ".join(lost))
+            text = "this node has stopped with %d unhandled messages, for %.200s: %s"
+            advice = LATE_ADVICE if self._grace_left else GRACE_ADVICE
+            self._node.cluster_log.warning(text, sum(lost.values()), ", ".join(lost), advice)
 
     def _registered(self, registry: RegistryService) -> list[Cell]:
         """The actors of this node in a registry, except entities and singletons, whose messages move with them."""
