@@ -47,7 +47,7 @@ Migrations: TypeAlias = Sequence[Sql | Compatible[Sql]]
 
 
 class Layout(NamedTuple):
-    """What ``casty_store`` records about the tables.
+    """The version of the tables, as ``casty_store`` records it.
 
     Attributes:
         number: 0 if the tables are missing or emptied. ``state copy`` negates it in its target until the copy is complete.

@@ -21,7 +21,7 @@ from tests.compatibility.upgraded_node import Tally, Visit, double
 from tests.stores.migrations import added_columns, run_sql
 from tests.stores.postgres import new_database
 
-pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 PACKAGE = Path(casty_trio.__file__).parent
 NODE = "import sys, trio; from tests.compatibility.upgraded_node import main; trio.run(main, sys.argv[1])"
