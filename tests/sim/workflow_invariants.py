@@ -12,6 +12,7 @@ import trio
 
 from casty_trio import AskError
 from casty_trio._base.errors import HandlerTimeoutError
+from casty_trio._workflows.worker.phase_transitions import CRASHED
 from casty_trio.errors import CircularAskError, KeyReusedError, StaleOwnerError
 from casty_trio.events import ActorFailed, Event
 from casty_trio.testing._simulation import WALL_TIME_AT_START
@@ -53,12 +54,14 @@ class Tables:
     Attributes:
         statuses: the status of each trip.
         entries: the length of its journal.
+        owners: the uids of all nodes that have worked on it.
         bookings: the places that each desk has booked, in order.
     """
 
     def __init__(self, server: StoreServer) -> None:
         self.statuses: dict[str, str] = {}
         self.entries: dict[str, int] = {}
+        self.owners = defaultdict[str, set[int]](set)
         self.bookings: dict[str, list[str]] = {}
         self._server = server
 
@@ -70,6 +73,9 @@ class Tables:
         self.statuses = {trip: status for trip, status, _ in trips}
         self.entries = {trip: entries for trip, _, entries in trips}
         self.bookings = {desk: decode(state, Bookings).places for desk, state in desks}
+        busy: list[Any] = self._server.select("SELECT id, owner FROM casty_run WHERE stage = 'held' AND is_busy")
+        for trip, owner in busy:
+            self.owners[trip].add(owner)
 
     def has_run(self, trip: str) -> bool:
         """Whether the journal has more than the start."""
@@ -163,6 +169,7 @@ class Cancellations(Invariant):
         requests: the number of calls of `cancel` for each trip.
         accepted_at: the time at which it has first returned.
         forced: the trips for which it was called with ``force=True``.
+        earlier_notes: the notes of each trip whose ``send`` has begun before that time, so that it may still receive them.
     """
 
     name = "F5, F6 only a cancellation starts the clean-up, which then finishes"
@@ -171,7 +178,12 @@ class Cancellations(Invariant):
         self.requests = Counter[str]()
         self.accepted_at: dict[str, float] = {}
         self.forced: set[str] = set()
+        self.earlier_notes = defaultdict[str, set[str]](set)
         self._replays, self._steps = replays, steps
+
+    def sending(self, trip: str, number: int) -> None:
+        if trip not in self.accepted_at:
+            self.earlier_notes[trip].add(f"note {number}")
 
     def is_interrupted(self, trip: str) -> bool:
         """Whether the clean-up of a trip may be cancelled."""
@@ -187,7 +199,8 @@ class Cancellations(Invariant):
         action, outcome = seen.action, seen.outcome
         waits = not (action.branches or action.kind in ("values", "bug", "mistake"))
         if outcome != CANCELLED:
-            if waits and not action.is_clean_up and seen.started > self.accepted_at.get(action.trip, inf) + ROUNDING:
+            is_allowed = action.is_clean_up or outcome in self.earlier_notes[action.trip]
+            if waits and not is_allowed and seen.started > self.accepted_at.get(action.trip, inf) + ROUNDING:
                 self.fail(f"{action} has started after the cancellation, and has got {outcome}")
         elif not self.may_cancel(action.place):
             self.fail(f"{action} is cancelled after {self.requests[root_of(action.trip)]} requests")
@@ -358,16 +371,20 @@ class Children(Invariant):
 
 
 class Pauses(Invariant):
-    """Only its own mistake pauses a trip, and a failing step ends it only on request. No other actor fails."""
+    """Only its own mistake or two lost nodes pause a trip. A failing step ends it only on request. No other actor fails."""
 
     name = "F7, F9, F11 a bug pauses its workflow"
 
-    def __init__(self, steps: Steps) -> None:
+    def __init__(self, tables: Tables, steps: Steps) -> None:
+        self._tables = tables
         self._steps = steps
         self._paused: set[str] = set()
 
     def paused(self, trip: str, reason: str | None) -> None:
         self._paused.add(trip)
+        lost_nodes = self._tables.owners[trip] - {life.runtime.uid for life in self.observer.living()}
+        if CRASHED.reason in (reason or "") and len(lost_nodes) >= 2:
+            return
         has_failing_step = any(runs >= ATTEMPTS and trip_of(place) == trip for place, runs in self._steps.runs.items())
         if not (count_of(trip, *PAUSING) or (has_failing_step and "attempts" in (reason or ""))):
             self.fail(f"{trip} is paused: {reason}")

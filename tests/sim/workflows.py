@@ -74,7 +74,7 @@ class Oracles:
         self.cancellations = add(Cancellations(self.replays, self.steps))
         known = tables, self.replays, self.cancellations
         self.endings, self.calls, self.children = add(Endings(*known)), add(Calls(*known)), add(Children(*known))
-        self.waits, self.pauses = add(Waits()), add(Pauses(self.steps))
+        self.waits, self.pauses = add(Waits()), add(Pauses(tables, self.steps))
         self.moves = add(Moves(self.cancellations, is_planned=not bench.plan.seed % PLANNED_EVERY))
         self._observer = bench.observer
         server.on_change = self._on_store_changed
@@ -150,6 +150,7 @@ class Traffic(Invariant):
         for number in range(count_of(trip, "receive") + self._rng.randint(-1, 1)):
             await trio.sleep(self._rng.choice((0.0, 0.3, 2.0, 6.0)) * self._rng.uniform(0.9, 1.1))
             with suppress(AskError, WorkflowEndedError):
+                self._oracles.cancellations.sending(trip, number)
                 await access.workflow(Trip, trip).send(Note(number))
                 self._oracles.waits.sent(trip, number)
         if self._rng.random() < 0.5:
