@@ -496,8 +496,9 @@ class MemoryStore(SqliteTables):
     def __init__(self) -> None:
         self._clock = self._new_clock()
         self._database = Database(MEMORY, self._clock.now)
-        self._database.connection.create_function("wall_time", 0, self._clock.wall_time)
-        self._database.connection.create_function("epoch", 0, lambda: self._clock.epoch or 0.0)
+        clock = self._clock  # a function of SQLite that refers to `self` would keep this store alive for ever
+        self._database.connection.create_function("wall_time", 0, clock.wall_time)
+        self._database.connection.create_function("epoch", 0, lambda: clock.epoch or 0.0)
         self.runs: RunStore = SqliteRuns(self, self._run)
         self._identity = self._database.create_tables()
         weakref.finalize(self, self._database.close)
