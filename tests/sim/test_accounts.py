@@ -23,11 +23,18 @@ from tests.fault_plans.plan import Swarm
 from tests.fault_plans.runner import run_plan
 from tests.sim.accounts import accounts
 
+SEEDS = range(6)
+"""Several, because each change of the timing changes which seed finds a bug."""
+
+
+def count_confirmed_deposits() -> float:
+    return sum(run_plan(accounts, Swarm().plan(seed)).figures["confirmed"] for seed in SEEDS)
+
 
 @pytest.mark.long
 def test_confirmed_deposits_survive_faults() -> None:
     """D1 to D8: with crashes, pauses, partitions and a failing store."""
-    assert run_plan(accounts, Swarm().plan(3)).figures["confirmed"] > 500
+    assert count_confirmed_deposits() > 500 * len(SEEDS)
 
 
 async def _commit_of_any_owner(self: MemoryStore, commits: Sequence[StateCommit]) -> list[bool]:
@@ -59,26 +66,21 @@ _commit = MemoryStore.commit
 _messages = MemoryStore.messages
 _next_commit = PendingCommits.next_commit
 _succeeded = ActorInbox.succeeded
-BUGS: dict[str, tuple[int, Callable[[], Any]]] = {
-    "a commit of a previous owner is accepted": (0, lambda: patch.object(MemoryStore, "commit", _commit_of_any_owner)),
-    "replies do not wait for the commit": (
-        3,
-        lambda: patch.multiple(behavior_runner, start_holding=lambda calls: None, stop_holding=lambda: None),
+BUGS: dict[str, Callable[[], Any]] = {
+    "a commit of a previous owner is accepted": lambda: patch.object(MemoryStore, "commit", _commit_of_any_owner),
+    "replies do not wait for the commit": lambda: patch.multiple(
+        behavior_runner, start_holding=lambda calls: None, stop_holding=lambda: None
     ),
-    "claims reuse one number": (3, lambda: patch.object(StoreCalls, "new_number", lambda self: 7)),
-    "replies are not stored": (0, lambda: patch.object(PendingCommits, "next_commit", _commit_without_replies)),
-    "a message is deleted before its effect is stored": (
-        3,
-        lambda: patch.object(MemoryStore, "messages", _delete_read_messages),
-    ),
-    "a timer stays after it has fired": (3, lambda: patch.object(ActorInbox, "succeeded", _keep_timer)),
+    "claims reuse one number": lambda: patch.object(StoreCalls, "new_number", lambda self: 7),
+    "replies are not stored": lambda: patch.object(PendingCommits, "next_commit", _commit_without_replies),
+    "a message is deleted before its effect is stored": lambda: patch.object(MemoryStore, "messages", _delete_read_messages),
+    "a timer stays after it has fired": lambda: patch.object(ActorInbox, "succeeded", _keep_timer),
 }
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", BUGS)
 def test_planted_bug_is_found(name: str) -> None:
-    seed, plant = BUGS[name]
     assert holding_threads == {}
-    with plant(), pytest.raises(InvariantError, match="durable changes"):
-        run_plan(accounts, Swarm().plan(seed))
+    with BUGS[name](), pytest.raises(InvariantError, match="durable changes"):
+        count_confirmed_deposits()
