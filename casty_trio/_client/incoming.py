@@ -110,8 +110,11 @@ class IncomingMessages:
             log.warning("a message for %s is refused: %s", escaped(frame.path), error)
             self._refuse(ask, RequestRefusedError(str(error)))
         else:
+            overflows = runtime.actors.overflows
             with suppress(MailboxFullError):  # the message is already a dead letter
                 ref.deliver(message, ask)
+            if ask is None and runtime.actors.overflows != overflows:
+                runtime.actors.log_overflow(ref.path, link.peer_name)
 
     def _accept_ask(self, link: Link, frame: messages.ActorFrame) -> NodeAsk:
         actors = self._runtime.actors

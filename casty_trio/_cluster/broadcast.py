@@ -26,7 +26,15 @@ from casty_trio._base.refs.address import ActorAddress
 from casty_trio._base.refs.ref import ActorRef, BroadcastRef
 from casty_trio._base.settings import ASK_TIMEOUT
 from casty_trio._base.validation import check_seconds
-from casty_trio.errors import AskError, AskTimeoutError, BroadcastAskError, EncodeError, UsageError
+from casty_trio.errors import (
+    ActorStoppedError,
+    AskError,
+    AskTimeoutError,
+    BroadcastAskError,
+    EncodeError,
+    UnknownActorError,
+    UsageError,
+)
 
 if TYPE_CHECKING:
     from casty_trio._cluster.membership.service import ClusterService
@@ -126,12 +134,18 @@ class AllMembersRef(BroadcastRef[Any], LastingRef[Any]):
                 nursery.start_soon(ask, member)
         if mistakes:
             raise mistakes[0]
-        if errors:
+        if not replies or not all(self._has_left(member, error) for member, error in errors.items()):
             raise self._incomplete(
                 {member: replies[member] for member in actors if member in replies},
                 {member: errors[member] for member in actors if member in errors},
             )
-        return tuple(replies[member] for member in actors)
+        return tuple(replies[member] for member in actors if member in replies)
+
+    def _has_left(self, member: Member, error: AskError) -> bool:
+        """Whether an ask has failed only because its member has left and stopped the actor."""
+        current = self._cluster.by_uid.get(member.uid)
+        is_up = current is not None and current.status == MemberStatus.UP
+        return not is_up and isinstance(error, ActorStoppedError | UnknownActorError)
 
     def _incomplete(self, replies: dict[Member, Any], errors: dict[Member, AskError]) -> BroadcastAskError:
         """The error for an ask to which some members have not replied."""

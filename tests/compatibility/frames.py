@@ -180,7 +180,9 @@ add(
 
 # --- Services and topics
 
-OLD, NEW = (registry.RegistryEntry(key="prices", path="/reader", incarnation=number, group="g") for number in (3, 4))
+OLD, NEW = (
+    registry.RegistryEntry(key="prices", path="/reader", incarnation=number, group="g", moves=True) for number in (3, 4)
+)
 add(
     "SERVICES",
     registry.FullBucket(uid=11, version=2, entries=(OLD,)),

@@ -78,8 +78,8 @@ class RemoteListings:
         """The actors of other nodes that offer a service."""
         return ()
 
-    def has_withdrawn(self) -> bool:
-        """Whether this node has withdrawn its services, because it leaves its cluster."""
+    def is_withdrawn(self, ref: LocalRef[Any]) -> bool:
+        """Whether this node has withdrawn the services of a local actor, because the node leaves its cluster."""
         return False
 
     def report(self, names: Collection[str]) -> None:
@@ -144,9 +144,10 @@ class LocalReceptionist:
         listing = self._listings.get(key.name)
         if listing is None:
             remote = list(self.remote.refs(key.name))
+            local = self._offered.under(key.name)
+            listed = [*(ref for ref in local if not self.remote.is_withdrawn(ref)), *remote]
             # The actors of a leaving node may still need a service that no other node offers.
-            local = () if remote and self.remote.has_withdrawn() else self._offered.under(key.name)
-            listing = listing_of(key, [*local, *remote])
+            listing = listing_of(key, listed or list(local))
             if listing.instances:  # programs may search any number of names that no actor offers
                 self._listings[key.name] = listing
         return listing

@@ -192,6 +192,7 @@ class BroadcastRef(ActorRef[M_contra]):
 
     The node sends to the members that it knows to be up at that moment. On a member without such an actor, the message is a
     dead letter, and an ask fails. You can send the ref to other members, where it reaches the same actors.
+    A member that leaves the cluster, and stops its actor before the reply, is left out of the tuple.
     """
 
     __slots__ = ()

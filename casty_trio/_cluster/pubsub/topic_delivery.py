@@ -82,7 +82,10 @@ class TopicDelivery:
             if target is None:
                 self.dead_letter(message, path, "there is no such actor")
             else:
+                overflows = node.runtime.overflows
                 count += self.tell(target, node.check.copy(message))
+                if node.runtime.overflows != overflows and not frame.number:  # else the publisher gets the count
+                    node.runtime.log_overflow(target.path, connection.link.peer_name)
         return count
 
 

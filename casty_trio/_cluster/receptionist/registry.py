@@ -56,12 +56,14 @@ class RegistryEntry(msgspec.Struct, frozen=True, array_like=True, order=True):
         path: the path of the actor on its node.
         incarnation: the incarnation of the actor.
         group: the subscriber group; empty for none.
+        moves: whether the actor is a service that moves when its node leaves. A withdrawal leaves it listed.
     """
 
     key: Name
     path: Annotated[str, Meta(min_length=1, max_length=MAX_PATH_LENGTH)]
     incarnation: Annotated[int, Meta(ge=1, le=2**63 - 1)]
     group: Name = ""
+    moves: bool = False
 
     @property
     def size(self) -> int:

@@ -73,7 +73,8 @@ class RegistryService:
 
     def withdraw(self, uid: int) -> None:
         """Add a node to `withdrawn`. Its entries stay, because they admit the messages that clients have already sent."""
-        self.withdrawn &= {self.state.uid, *self.members}
+        connected = [each.link.peer.uid for each in self._cluster.node.connections]  # a joining node has no members yet
+        self.withdrawn &= {self.state.uid, *self.members, *connected}
         self.withdrawn.add(uid)
         self._changed((*self.state.remote_keys(), *(entry.lookup_key for entry in self.state.own)))
 

@@ -20,6 +20,7 @@ import msgspec
 
 from casty_trio._actors.asks.retries import REPEAT_FOR, REPEATED_ASKS, TOO_OLD, may_be_repeated
 from casty_trio._actors.asks.timeout_explainer import MOVE
+from casty_trio._actors.mailbox.items import MessagesWaiting
 from casty_trio._base.deadlines import ScheduledCall
 from casty_trio._base.errors import LinkClosedError, LinkFullError, ShardCountError
 from casty_trio._base.event_loop import current_time
@@ -508,6 +509,9 @@ class ShardRouter:
 
     def _drop(self, message: EntityMessage, reason: str) -> None:
         self.dropped += 1
+        if is_user_tell(message):
+            text = "%r drops messages, because too many wait for %s: use send(), or raise ShardingSettings.buffer"
+            self.node.throttled_log.warning("full buffer", text, self.shard_type, reason)
         self.repeat_or_lose(message, MailboxFullError(f"{len(self.held)} messages wait for {reason}: there is no room"))
 
     def hold_returned(self, messages: Iterable[tuple[int, EntityMessage]]) -> None:
@@ -588,6 +592,11 @@ class ShardRouter:
             self.node.cluster_log.warning(text, self.shard_type)
         else:
             self.check_hosts_at = now + NO_HOST_TIMEOUT
+
+
+def is_user_tell(message: EntityMessage) -> bool:
+    """Whether a message is a tell of the program, whose sender cannot notice a drop."""
+    return message[2] is None and not isinstance(message[1], MessagesWaiting)
 
 
 def _is_query(message: object) -> bool:
