@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from casty_trio._actors.refs import repeat_or_fail
 from casty_trio._base.failures import describe_error
-from casty_trio.errors import ActorFailedError, OutcomeUnknownError
+from casty_trio.errors import ActorFailedError, AskError, OutcomeUnknownError
 
 if TYPE_CHECKING:
     from casty_trio._actors.policy import ActorPolicy
@@ -50,6 +50,29 @@ class CurrentMessage:
         """Forget the current message if it was just stashed, so that a cancelled handler does not make it a dead letter."""
         if message is self.message:
             self.message = None
+
+    def enter_task(self) -> None:
+        """Record that the function of a task behaviour takes the messages, until `leave_task`."""
+        self.has_earlier = True
+
+    def leave_task(self) -> None:
+        self.has_earlier = False
+
+    def restore_ask(self, slot: ReplySlot | None) -> None:
+        """Make an earlier ask the current one again if it is open, so that a failure of the actor fails it."""
+        if self.slot is None and slot is not None and slot.held_by is self:
+            self.slot = slot
+
+    def take_message(self) -> object:
+        """Forget and return the message, because its handler has failed or was cancelled."""
+        message, self.message = self.message, None
+        return message
+
+    def give_up_ask(self, error: AskError) -> None:
+        """Let the asker retry the current ask, if there is one. If it cannot, the ask fails with ``error``."""
+        if self.slot is not None:
+            repeat_or_fail(self.slot, error)
+            self.slot = None
 
     def fail_ask(self, error: Exception, what: str) -> None:
         """Fail the ask of the current message, if there is one, with the message ``"<path> <what>: <error>"``.

@@ -38,7 +38,7 @@ from casty_trio._actors.mailbox.items import (
     WatchedActorEnded,
 )
 from casty_trio._actors.mailbox.timers import Timer
-from casty_trio._actors.refs import AdaptedMessage, AskedMessage, MailboxRef, ReplySlot, repeat_or_fail
+from casty_trio._actors.refs import AdaptedMessage, AskedMessage, MailboxRef, ReplySlot
 from casty_trio._base.failures import describe_error, unhandled_error
 from casty_trio._base.interfaces import events
 from casty_trio._base.refs.keyed_message import KeyedMessage
@@ -225,7 +225,7 @@ class Dispatcher:
 
     def _open_own_message(self, item: Timer | PipedResult | StoredItem | StopAfterQueue) -> object:
         """Unwrap the message of a timer, a task, the store or a planned stop, and count it as sent and as handled."""
-        self._mailbox.sent += 1
+        self._mailbox.count_sent()
         self.handled += 1
         if type(item) is Timer:
             self._extras.timers.fired(item)
@@ -299,7 +299,7 @@ class Dispatcher:
         Only a tell becomes a dead letter. An ask has to be failed by the code that calls this method. Signals are not
         reported. Neither are the messages of a durable actor, which reads its stored messages again.
         """
-        message, self._current.message = self._current.message, None
+        message = self._current.take_message()
         if self._meter.method is not None:
             self._meter.end_with("failed", message)
         is_lost = self._current.slot is None and self._extras.durable is None  # a durable actor reads stored messages again
@@ -328,8 +328,7 @@ class Dispatcher:
         """
         self.report_cancelled("the actor had to stop")
         if self._current.slot is not None:
-            repeat_or_fail(self._current.slot, ActorStoppedError(f"{self._ref.path} stopped while it handled the message"))
-            self._current.slot = None
+            self._current.give_up_ask(ActorStoppedError(f"{self._ref.path} stopped while it handled the message"))
         for item in self.take_all():
             if type(item) is PipedResult:
                 self._runtime.dead_letter(item.message, self._ref, LEFT)

@@ -166,7 +166,7 @@ class LocalRef(MailboxRef[M]):
 
     def put_next(self, items: Sequence[object]) -> None:
         """Put items at the front of the mailbox, even if it is full. Durable actors do that with their stored messages."""
-        self._mailbox.sent += sum(type(item) not in UNCOUNTED for item in items)
+        self._mailbox.count_sent(sum(type(item) not in UNCOUNTED for item in items))
         self._mailbox.put_front(items)
 
     def method_of(self, message: object) -> str:
@@ -196,7 +196,7 @@ class LocalRef(MailboxRef[M]):
         if type(message) is AdaptedMessage:
             message = message.message
         if not self.cell.ended:
-            self._mailbox.sent -= 1  # from now on, the runtime counts it
+            self._mailbox.count_removed()  # from now on, the runtime counts it
         self.cell.runtime.dead_letter(message, self, reason, sent=True)
 
     def drop(self, item: object, reason: str, error: type[AskError]) -> None:
@@ -223,7 +223,7 @@ class LocalRef(MailboxRef[M]):
         if running_thread() != self.thread:  # the ref belongs to a system of another thread
             cell.runtime.check_thread()
         if self._mailbox.is_awaited and slot.may_call and not self._mailbox.items:
-            self._mailbox.sent += 1
+            self._mailbox.sent += 1  # `count_sent`, inlined for the path of most asks
             slot.callee = cell
             slot.called_with = message
             return
@@ -231,7 +231,7 @@ class LocalRef(MailboxRef[M]):
         slot.held_by = self
         item: Any = AskedMessage(message, slot)
         if reason := self._refusal:
-            self._mailbox.sent += 1
+            self._mailbox.count_sent()
             self.discard(item, reason)
             return
         try:  # noqa: SIM105 - faster than `suppress`

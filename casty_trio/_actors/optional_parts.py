@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from casty_trio._actors.base_runtime import BaseRuntime
     from casty_trio._actors.current_message import CurrentMessage
     from casty_trio._actors.mailbox.channel import MailboxChannel
+    from casty_trio._actors.policy import ActorPolicy
     from casty_trio._actors.refs import MailboxRef, ReplySlot
 
 
@@ -45,6 +46,7 @@ class PartsOwner(Protocol):
     runtime: BaseRuntime
     mailbox: MailboxChannel[Any]
     current: CurrentMessage
+    policy: ActorPolicy
 
     @property
     def ref(self) -> MailboxRef[Any]: ...
@@ -74,7 +76,13 @@ class OptionalParts:
     @property
     def stash(self) -> ActorStash[Any]:
         if self.used_stash is None:
-            self.used_stash = ActorStash(self._owner.runtime, self._owner.ref, self._owner.mailbox, self._owner.current)
+            self.used_stash = ActorStash(
+                self._owner.runtime,
+                self._owner.ref,
+                self._owner.mailbox,
+                self._owner.current,
+                self._owner.policy.before_unstash,
+            )
         return self.used_stash
 
     @property

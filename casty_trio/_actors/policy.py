@@ -88,6 +88,9 @@ class ActorPolicy:
         """Filter an internal mailbox item just before it is handled. Returns the item to handle, or None to skip it."""
         return item
 
+    def before_unstash(self) -> None:
+        """Called before the stashed messages return to the front of the mailbox."""
+
     def on_reply_pending(self, slot: ReplySlot) -> None:
         """Called when the handler of an ask has returned without a reply."""
 

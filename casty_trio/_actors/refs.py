@@ -116,6 +116,10 @@ class ReplySlot(ActorRef[Any]):
         """An id that stays the same in all retries of the ask. Unlike `ask_id`, it also exists for a local ask."""
         return self.ask_id or (self.address.uid, self.address.uid, self.address.incarnation)
 
+    def pass_to(self, ref: MailboxRef[Any]) -> None:
+        """Record that the message of this ask now waits in the mailbox or the stash of ``ref``."""
+        self.held_by = ref
+
     def allow_repetition(self) -> None:
         """Give this ask an id, so that it can be retried although its durable entity is on the asker's node.
 

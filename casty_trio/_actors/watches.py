@@ -94,6 +94,10 @@ class Watches:
             self._ended = anyio.Event()
         await self._ended.wait()
 
+    def start_instance(self, first_adapter: int) -> None:
+        """Record a restart: adapters with a number below ``first_adapter`` belong to previous instances."""
+        self.first_adapter = first_adapter
+
     def end_adapters(self, failure: Exception | None, *, since: int = 0, before: float = math.inf) -> None:
         """Notify the watchers of this actor's ``ctx.adapter`` refs that these have ended, by a restart or a stop.
 

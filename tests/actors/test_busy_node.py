@@ -10,6 +10,7 @@ import anyio
 import pytest
 
 from casty_trio import ActorRef, Behavior, Behaviors, ClusteredActorSystem
+from casty_trio.settings import ActorSettings
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, silent
 
@@ -150,3 +151,33 @@ async def test_handler_that_is_cancelled_while_it_waits_for_its_turn_keeps_what_
     sender.close()
     receiver.close()
     assert sorted(received) == list(range(JOBS))
+
+
+@pytest.mark.parametrize("cause", ["cancellation", "end of grace"])
+async def test_actors_do_not_wait_for_a_turn_once_all_are_cancelled(cause: str) -> None:
+    """C5."""
+    jobs = Jobs(24)
+    per_round: list[int] = []
+
+    async def hang(ctx: Ctx, message: str) -> None:
+        try:
+            await anyio.sleep_forever()
+        finally:
+            jobs.work()
+
+    async def observe() -> None:
+        while (before := jobs.done) < jobs.total:
+            await anyio.lowlevel.checkpoint()
+            per_round.append(jobs.done - before)
+
+    async with anyio.create_task_group() as group:
+        with anyio.CancelScope() as scope:
+            async with ClusteredActorSystem("shop", "127.0.0.1", 0, settings=ActorSettings(grace=0.02)) as system:
+                for _ in range(jobs.total):
+                    system.spawn(Behaviors.receive(hang)).tell("go")
+                await wait_all_tasks_blocked()
+                group.start_soon(observe)
+                if cause == "cancellation":
+                    scope.cancel()
+                    await anyio.sleep_forever()
+    assert max(per_round) > 8  # a turn has time for five

@@ -433,3 +433,21 @@ async def test_asked_handler_may_cancel_the_scope_of_the_system(sends_to_itself:
             ref = await spawn_idle(system, Behaviors.receive(stop))
             await system.ask(ref, lambda reply_to: reply_to)
     assert scope.cancelled_caught
+
+
+async def test_async_handler_without_await_runs_in_the_task_of_its_actor() -> None:
+    """L1."""
+    tasks: list[str | None] = []
+
+    async def receive(ctx: Ctx, reply_to: Any) -> None:
+        tasks.append(anyio.get_current_task().name)
+        if reply_to is not None:
+            reply_to.tell("done")
+
+    async with ActorSystem() as system:
+        ref = system.spawn(Behaviors.receive(receive), "actor")
+        for _ in range(3):
+            ref.tell(None)
+        await wait_all_tasks_blocked()
+        await system.ask(ref, lambda reply_to: reply_to)
+    assert tasks == ["/actor"] * 4

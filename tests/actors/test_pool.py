@@ -5,7 +5,18 @@ from typing import Any
 import anyio
 import pytest
 
-from casty_trio import ActorFailedError, ActorSystem, Behavior, Behaviors, Directive, Mailbox, OneForOneStrategy, ServiceKey
+from casty_trio import (
+    ActorFailedError,
+    ActorRef,
+    ActorSystem,
+    Behavior,
+    Behaviors,
+    ClusteredActorSystem,
+    Directive,
+    Mailbox,
+    OneForOneStrategy,
+    ServiceKey,
+)
 from casty_trio.errors import ActorStoppedError, AskTimeoutError, MailboxFullError, SettingsError
 from casty_trio.events import ActorFailed, DeadLetter
 from casty_trio.testing import wait_all_tasks_blocked
@@ -67,6 +78,77 @@ async def test_stash_of_a_failed_worker_goes_back_to_the_pool() -> None:
         for message in [lambda ctx: ctx.stash.add(1), lambda ctx: ctx.stash.add(2), ValueError(), 3]:
             pool.tell(message)
     assert log == [1, 2, 3]
+
+
+@pytest.mark.parametrize("stash", ["unused", "filled", "unstashed"])
+async def test_message_for_a_worker_itself_goes_to_no_other(stash: str) -> None:
+    """L21. The pool and the worker get the very same object."""
+    log: list[Any] = []
+
+    def receive(ctx: Ctx, message: str) -> None:
+        log.append(message)
+        if len(log) == 1:
+            ctx.self.tell(message)
+            if stash != "unused":
+                ctx.stash.add("a changed copy")
+            if stash == "unstashed":
+                ctx.stash.unstash_all()
+            raise ValueError
+
+    async with checked_system() as system:
+        dead = collect_events(system, DeadLetter)
+        system.spawn(Behaviors.pool(Behaviors.receive(receive), 2)).tell("tick")
+        await anyio.sleep(1)
+    assert log == (["tick"] if stash == "unused" else ["tick", "a changed copy"])
+    assert [each.message for each in dead] == ["tick"]
+
+
+def host(system: ClusteredActorSystem, place: str, pool: Behavior[Any], **options: Any) -> ActorRef[str]:
+    if place == "singleton":
+        return system.spawn(Behaviors.singleton(pool, **options), "pool")
+
+    def entity(entity_id: str) -> Behavior[str | float]:
+        return pool
+
+    entities: Behavior[Any] = Behaviors.sharded(entity, extract_entity_id=lambda _: "one", **options)
+    return system.spawn(entities, "pool")
+
+
+@pytest.mark.parametrize("place", ["singleton", "entity"])
+@pytest.mark.parametrize("kind", ["plain", "failing", "nested"])
+async def test_each_worker_gets_the_stop_message(place: str, kind: str) -> None:
+    """L21."""
+    delays = [1, 2, 3, 8]
+    saved: list[str] = []
+
+    async def receive(ctx: Ctx, message: str) -> Behavior[str]:
+        if message != "stop":
+            return Behaviors.same()
+        await anyio.sleep(delays.pop() / 4)
+        saved.append(ctx.self.path)
+        if kind == "failing":
+            raise ValueError
+        return Behaviors.stopped()
+
+    saver = Behaviors.supervise(Behaviors.receive(receive), OneForOneStrategy())
+    pool = Behaviors.pool(Behaviors.pool(saver, 2), 2) if kind == "nested" else Behaviors.pool(saver, 4)
+    async with ClusteredActorSystem("shop", "127.0.0.1", 0) as system:
+        host(system, place, pool, stop_message="stop").tell("row")
+        await anyio.sleep(5)
+        started = anyio.current_time()
+    assert len(saved) == len(set(saved)) == 4
+    assert anyio.current_time() - started < 3
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_handler_timeout_applies_to_each_worker(kind: str) -> None:
+    log: list[Any] = []
+    async with ClusteredActorSystem("shop", "127.0.0.1", 0) as system:
+        pool: ActorRef[Any] = host(system, "entity", Behaviors.pool(worker(log, kind), 2), handler_timeout=1)
+        for message in [100.0, 100.0, "next"]:
+            pool.tell(message)
+        await anyio.sleep(5)
+        assert log == ["next"]
 
 
 async def test_worker_that_stops_is_replaced() -> None:

@@ -463,6 +463,8 @@ class Behaviors:
         A worker that fails loses only its current message. Its own strategy decides first, if it has one. The pool replaces
         each worker that ends, with a back-off of up to 10 seconds if it has got no message, or has stashed them all.
 
+        If the pool is an entity or a singleton, its ``stop_message`` and ``handler_timeout`` apply to each worker.
+
         Parameters:
             worker: the behaviour of each worker. Use `setup` or `task` to give each one its own state or connection.
             size: the number of workers, 1 or more.

@@ -118,7 +118,6 @@ class MailboxChannel(Generic[M]):
         senders: the tasks that wait for room; None before the first.
         sent: the number of messages that were offered or accepted. The actor subtracts those that it does not handle.
         is_awaited: whether the actor is in `wait`, and has not been woken. Only a pool waits while it has items.
-        on_wait: is called when the actor starts to wait. A pool finds its idle workers with it.
         is_closed: whether nobody takes messages any more.
         appended: the number of items that were added at the end of the queue.
         meter: records when items arrive; None without an actor, or without metrics.
@@ -128,6 +127,7 @@ class MailboxChannel(Generic[M]):
     __slots__ = (
         "_clean_at",
         "_items",
+        "_on_wait",
         "_parking",
         "appended",
         "is_awaited",
@@ -135,7 +135,6 @@ class MailboxChannel(Generic[M]):
         "items",
         "load",
         "meter",
-        "on_wait",
         "overflow",
         "owner",
         "senders",
@@ -154,13 +153,30 @@ class MailboxChannel(Generic[M]):
         self.senders: WaitingLine | None = None
         self.sent: int = 0
         self.is_awaited: bool = False
-        self.on_wait: Callable[[], None] | None = None
+        self._on_wait: Callable[[], None] | None = None
         self.is_closed: bool = False
         self.appended: int = 0
         self.meter: ArrivalMeter | None = None
         self.stamps_each: bool = False
         self._parking: Parking | None = None
         self._clean_at = -math.inf
+
+    @property
+    def position(self) -> int:
+        """The number of the first queued item. It rises with each `take`, and falls with each item that is put back."""
+        return self.appended - len(self._items)
+
+    def count_sent(self, count: int = 1) -> None:
+        """Count messages that reach the actor without `offer` or `accept`, such as those of timers and the stash."""
+        self.sent += count
+
+    def count_removed(self) -> None:
+        """Stop counting a message that this actor will not handle, because its next recipient counts it."""
+        self.sent -= 1
+
+    def observe_waits(self, on_wait: Callable[[], None]) -> None:
+        """Call ``on_wait`` whenever the actor starts to wait. A pool finds its idle workers with it."""
+        self._on_wait = on_wait
 
     # --- Sending ------------------------------------------------------------------------------------------------------
 
@@ -273,8 +289,8 @@ class MailboxChannel(Generic[M]):
         """Wait until an item comes, or `wake` is called. Await the result immediately."""
         if self._parking is None:
             self._parking = running_loop().new_parking()
-        if self.on_wait is not None:
-            self.on_wait()
+        if self._on_wait is not None:
+            self._on_wait()
         self.is_awaited = True
         return self._parking.park(self.suspend_wait)
 

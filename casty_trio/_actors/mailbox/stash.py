@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -35,6 +35,7 @@ class ActorStash(context.Stash[M]):
     _ref: MailboxRef[Any]
     _mailbox: MailboxChannel[Any]
     _current: CurrentMessage
+    _before_unstash: Callable[[], None]
     _asked: int = 0  # `id` of the last ask whose message was added: a ref would keep its connection in memory
     _bytes: int = 0  # at least the memory of the items, if it is limited
     _items: list[object] = field(default_factory=lambda: [])
@@ -58,7 +59,7 @@ class ActorStash(context.Stash[M]):
     def add(self, message: M) -> None:
         self._runtime.check_thread()
         if self._ref.has_ended:  # a task that kept the context calls this
-            self._mailbox.sent += 1
+            self._mailbox.count_sent()
             self._ref.discard(message, "put aside by an actor that has stopped")
             return
         self._take_room(message)
@@ -77,13 +78,13 @@ class ActorStash(context.Stash[M]):
         else:
             self._asked = id(slot)
             slot.returnable = False
-            slot.held_by = self._ref  # as in the mailbox: only this actor can reply
+            slot.pass_to(self._ref)  # as in the mailbox: only this actor can reply
             if slot.watched:
                 self._ref.remove_watcher(slot)  # the next actor of an entity may handle the message
                 slot.carrier = None
             # If the actor moves, the message gets another slot.
             self._items.append(AskedMessage(item if slot.key is None else KeyedMessage(slot.key, item), slot))
-        self._mailbox.sent += 1  # the actor sends it to itself, because it will handle it again
+        self._mailbox.count_sent()  # the actor sends it to itself, because it will handle it again
         self._ref.check_queue()  # `tell` checks only at some values of ``sent``, which this one may have skipped
 
     def _take_room(self, message: object) -> None:
@@ -114,6 +115,8 @@ class ActorStash(context.Stash[M]):
 
     def unstash_all(self) -> None:
         self._runtime.check_thread()
+        if self._items:
+            self._before_unstash()
         self._mailbox.put_front(self._items)
         self._items.clear()
         self._bytes = 0
@@ -123,7 +126,7 @@ class ActorStash(context.Stash[M]):
         for place, item in enumerate(self._items):
             if type(item) is AskedMessage and item.slot.ask_id == slot.ask_id:
                 del self._items[place]
-                self._mailbox.sent -= 1
+                self._mailbox.count_removed()
                 return
 
     def detach(self, slot: ReplySlot) -> None:

@@ -34,7 +34,6 @@ from typing import TYPE_CHECKING, Any
 import anyio
 
 from casty_trio._actors.behaviors.behavior import STOPPED, Instruction
-from casty_trio._actors.refs import repeat_or_fail
 from casty_trio._actors.supervision.life_cycle import RESTARTING, LifeCycle
 from casty_trio._actors.supervision.signals import (
     OverdueHandler,
@@ -189,8 +188,7 @@ class Supervision:
         current = self._current
         if current.slot is not None and current.slot.repeated:  # a durable actor was searching for the first reply
             error = OutcomeUnknownError(f"{self._ref.path} may have handled the message before, and was cancelled")
-            repeat_or_fail(current.slot, error)
-            current.slot = None
+            current.give_up_ask(error)
         current.fail_ask(signal.failure, f"had its handler cancelled, because {why}")
         raise signal
 
@@ -310,6 +308,15 @@ class Supervision:
         self.drop_signals()
         return True
 
+    def end_restart(self) -> RestartOrder | None:
+        """Forget and return the order for the restart that is now complete; None after the first start."""
+        restart, self.restart = self.restart, None
+        return restart
+
+    def start_own_stop(self) -> None:
+        """Start the grace period for the children of an actor that stops by itself."""
+        self.stop_at = current_time() + self._runtime.settings.grace
+
     async def run_pre_restart(self, failure: Exception) -> None:
         """Run the ``pre_restart`` hooks. If a hook fails, that is logged and published, and the restart continues."""
         # The strategies do not decide about a failed hook, because another restart would skip the back-off.
@@ -354,7 +361,7 @@ class Supervision:
         ``consequence`` ends the log line, such as ``"and restarts"``.
         """
         self._current.fail_ask(failure, "failed")
-        message, self._current.message = self._current.message, None
+        message = self._current.take_message()
         self._meter.end_with("failed", message)
         # Otherwise, each `ActorFailed` could cause the next.
         is_published = not isinstance(message, events.ActorFailed)

@@ -218,7 +218,7 @@ class SingletonInstance(HostedActor):
         if not self.keeps_messages:
             return False
         self.cell.mailbox.release(item)
-        self.cell.mailbox.sent -= 1  # the next actor counts the message
+        self.cell.mailbox.count_removed()  # the next actor counts the message
         self.manager.router.keep(*content_of(item))
         return True
 

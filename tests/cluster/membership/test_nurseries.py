@@ -38,6 +38,6 @@ async def test_each_service_of_a_node_has_a_nursery_of_its_own() -> None:
             set(),  # rates have tasks while steps wait
             set(),  # the worker starts once the node serves a workflow
             set(),  # the life cycle has tasks while the node leaves, or joins again
-            {"supervisor"},  # its nursery has the actors
+            {"supervisor", "gate"},  # the nursery of the supervisor has the actors
         ]
     assert tasks_by_nursery() == []

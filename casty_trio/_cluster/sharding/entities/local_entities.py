@@ -347,7 +347,7 @@ class HostedEntity(HostedActor):
             return True
         if self.paused is None or type(message) is AdaptedMessage:  # an adapter ends with its actor
             return False
-        self.mailbox.sent -= 1  # the next actor counts the message
+        self.mailbox.count_removed()  # the next actor counts the message
         self.paused.unhandled.append((self.entity_id, message, slot))
         return True
 
@@ -396,7 +396,7 @@ class PausedEntity:
         self.entity.ref.admit(message, slot, self._keep)
 
     def _keep(self, item: object) -> None:
-        self.entity.mailbox.sent -= 1  # the actor that gets the message counts it
+        self.entity.mailbox.count_removed()  # the actor that gets the message counts it
         self.entity.mailbox.reserve(item)
         self._queued.append((self.entity.entity_id, *content_of(item)))
         if self.entity.waits_for_work:
@@ -417,7 +417,7 @@ class PausedEntity:
         if not messages:
             return []
         _, message, slot = messages.pop(0)
-        self.entity.mailbox.sent += 1  # as for any message that the mailbox drops
+        self.entity.mailbox.count_sent()  # as for any message that the mailbox drops
         return [mailbox_item(message, slot)]
 
 
