@@ -40,15 +40,17 @@ class ActorTask:
     Attributes:
         cell: the actor.
         group: the `Children` in whose nursery the task runs.
+        background: the `BackgroundTask` that this task runs; None for the task of the handlers.
         native: the task of the event loop.
         context: the context variables of the task.
         asks: the asks for which the task and the tasks in it wait, by their ids, because refs compare by address.
         is_in_call: whether the actor's handler runs in the task of an asker now.
     """
 
-    __slots__ = ("_label", "_step", "asks", "cell", "context", "group", "is_in_call", "loop", "native")
+    __slots__ = ("_label", "_step", "asks", "background", "cell", "context", "group", "is_in_call", "loop", "native")
 
-    def __init__(self, cell: TaskOwner, group: object, label: str = "") -> None:
+    def __init__(self, cell: TaskOwner, group: object, label: str = "", background: object = None) -> None:
+        self.background: object = background
         self.cell: TaskOwner = cell
         self.group: object = group
         self.loop: EventLoop = cell.loop

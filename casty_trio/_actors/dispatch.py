@@ -158,6 +158,8 @@ class Dispatcher:
             self._mailbox.release(item)
         if type(item) is AskedMessage:
             if not item.slot.closed:
+                if self._mailbox.drain is not None:
+                    self._mailbox.drain.on_asked(item.slot)
                 return self.open_ask(item.message, item.slot)
             self._ref.discard(item, ENDED_ASK)
             return SKIPPED
@@ -280,8 +282,8 @@ class Dispatcher:
         current.slot = current.message = current.cause = None
         if self._meter.method is not None:
             self._meter.end()
-        if slot is not None and not slot.closed and slot.held_by is current:  # else its message is in the stash
-            self._policy.on_reply_pending(slot)
+        if slot is not None and not slot.closed and slot.held_by is current and slot.sees_reply:  # not in the stash
+            (self._extras.used_asks or self._extras.asks).add(slot, self._runtime.clock())
 
     def report_unhandled(self) -> None:
         """Publish the current message as an `UnhandledMessage`, and fail its ask unless the message is in the stash."""
@@ -326,11 +328,17 @@ class Dispatcher:
             failure: the failure that ends the actor, if there is one.
             has_started: whether the actor has had a handler since its last start or restart.
         """
+        losses = self._mailbox.losses
+        is_cancelled = self._current.message is not None and not self.is_last_message_own
+        if losses is not None and is_cancelled and not self._policy.is_hosted:  # else `CancelledWork` counts it
+            losses.on_dropped(self._ref.path, self._current.message)
         self.report_cancelled("the actor had to stop")
         if self._current.slot is not None:
             self._current.give_up_ask(ActorStoppedError(f"{self._ref.path} stopped while it handled the message"))
         for item in self.take_all():
             if type(item) is PipedResult:
+                if losses is not None:
+                    losses.on_dropped(self._ref.path, item.message)
                 self._runtime.dead_letter(item.message, self._ref, LEFT)
             elif type(item) not in UNCOUNTED:
                 self.leave(item, failure, has_started=has_started)
@@ -349,6 +357,8 @@ class Dispatcher:
         Both decide which error an ask gets.
         """
         if self._policy.takes_over(item, failure):
+            if self._policy.is_hosted and self._mailbox.losses is not None:  # no next instance will come
+                self._mailbox.losses.on_dropped(self._ref.path, item)
             return
         self._mailbox.release(item)
         error: type[AskError] = ActorStoppedError

@@ -187,6 +187,8 @@ class LocalRef(MailboxRef[M]):
     def discard(
         self, item: object, reason: str, error: type[AskError] = ActorStoppedError, cause: Exception | None = None
     ) -> None:
+        if self._mailbox.losses is not None:
+            self._mailbox.losses.on_dropped(self.cell.path, item)
         message = item
         if type(item) is AskedMessage:
             message = item.message
@@ -222,7 +224,7 @@ class LocalRef(MailboxRef[M]):
         cell = self.cell
         if running_thread() != self.thread:  # the ref belongs to a system of another thread
             cell.runtime.check_thread()
-        if self._mailbox.is_awaited and slot.may_call and not self._mailbox.items:
+        if self._mailbox.is_awaited and slot.may_call and not self._mailbox.items and self._mailbox.drain is None:
             self._mailbox.sent += 1  # `count_sent`, inlined for the path of most asks
             slot.callee = cell
             slot.called_with = message

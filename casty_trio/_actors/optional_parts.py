@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from casty_trio._actors.mailbox.stash import ActorStash
 from casty_trio._actors.mailbox.timers import ActorTimers
+from casty_trio._actors.open_asks import OpenAsks
 from casty_trio._actors.watches import Watches
 
 if TYPE_CHECKING:
@@ -35,6 +36,8 @@ class DurableActorView(Protocol):
     def runner(self) -> RunnerView: ...
     @property
     def is_storing(self) -> bool: ...
+    @property
+    def unstored(self) -> int: ...
     def holds_reply(self, slot: ReplySlot) -> bool: ...
     def has_timer(self, name: str) -> bool: ...
     def wait_stored(self) -> Coroutine[Any, Any, None]: ...
@@ -59,19 +62,27 @@ class OptionalParts:
 
     Attributes:
         durable: stores the changes of the actor; None if it is not durable.
+        used_asks: the asks without a reply; None before the first.
         used_stash: the stash; None before its first use.
         used_timers: the timers; None before their first use.
         used_watches: the watches; None before their first use.
     """
 
-    __slots__ = ("_owner", "durable", "used_stash", "used_timers", "used_watches")
+    __slots__ = ("_owner", "durable", "used_asks", "used_stash", "used_timers", "used_watches")
 
     def __init__(self, owner: PartsOwner) -> None:
         self._owner = owner
         self.durable: DurableActorView | None = None
+        self.used_asks: OpenAsks | None = None
         self.used_stash: ActorStash[Any] | None = None
         self.used_timers: ActorTimers[Any] | None = None
         self.used_watches: Watches | None = None
+
+    @property
+    def asks(self) -> OpenAsks:
+        if self.used_asks is None:
+            self.used_asks = OpenAsks(self._owner.ref, self._owner.mailbox)
+        return self.used_asks
 
     @property
     def stash(self) -> ActorStash[Any]:
@@ -102,6 +113,11 @@ class OptionalParts:
         """Whether the actor is durable, and has changes that are not stored yet."""
         return self.durable is not None and self.durable.is_storing
 
+    @property
+    def unstored(self) -> int:
+        """The number of these changes."""
+        return 0 if self.durable is None else self.durable.unstored
+
     def cancel_timers(self) -> None:
         if self.used_timers is not None:
             self.used_timers.cancel_all()
@@ -112,7 +128,7 @@ class OptionalParts:
 
     def clear(self) -> None:
         """Drop all parts, because the actor has ended."""
-        self.durable = self.used_stash = self.used_timers = self.used_watches = None
+        self.durable = self.used_asks = self.used_stash = self.used_timers = self.used_watches = None
 
     def _has_stored_timer(self, name: str) -> bool:
         return self.durable is not None and self.durable.has_timer(name)

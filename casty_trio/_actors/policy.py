@@ -20,7 +20,6 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 if TYPE_CHECKING:
     from casty_trio._actors.metrics.statistics import ActorKind
-    from casty_trio._actors.refs import ReplySlot
     from casty_trio._base.interfaces.context import Behavior
     from casty_trio.errors import AskError
 
@@ -90,9 +89,6 @@ class ActorPolicy:
 
     def before_unstash(self) -> None:
         """Called before the stashed messages return to the front of the mailbox."""
-
-    def on_reply_pending(self, slot: ReplySlot) -> None:
-        """Called when the handler of an ask has returned without a reply."""
 
     # --- Durable actors -----------------------------------------------------------------------------------------------
 

@@ -54,6 +54,8 @@ class ReplySlot(ActorRef[Any]):
         "watched",
         "wire_number",
     )
+    sees_reply: ClassVar[bool] = True
+    """Whether the reply passes through this object, and closes it."""
     watched: bool
     """Whether the ask fails when the actor that has handled its message ends without a reply (``watch=True``)."""
     may_call: bool

@@ -65,7 +65,7 @@ class ActorSettings(SettingsSection):
         batch: maximum number of messages that an actor handles before other tasks can run. Slow handlers get fewer, so that
             they do not delay the others by much more than 5 ms.
         grace: time in which the current handler may finish before it is cancelled, if the actor has to stop or restart. The
-            ``pre_restart`` hooks have the same time.
+            ``pre_restart`` hooks have the same time. At the end of a block, all actors have it to finish their open work.
         hook_timeout: time after which the ``post_stop`` hooks of an actor are cancelled.
         high_water: number of waiting messages in a mailbox that causes a warning and a `MailboxHighWater` event.
         slow_after: time after which a warning names an actor whose handler still waits, or whose long mailbox has not become

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from contextlib import suppress
-from typing import Any
+from typing import Any, ClassVar
 
 from casty_trio._actors.refs import AskId, Callee, Carrier, ReplySlot, WatchableRef
 from casty_trio._base.errors import LinkClosedError, LinkFullError
@@ -37,6 +37,7 @@ class NodeAsk(ReplySlot):
     """
 
     __slots__ = ("_link", "_number")
+    sees_reply: ClassVar[bool] = False
 
     def __init__(self, link: Link, number: int, deadline: float, ask_id: AskId) -> None:
         self._link = link

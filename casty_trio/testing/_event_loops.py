@@ -111,14 +111,14 @@ class ClockedLoop(asyncio.SelectorEventLoop):
     """An event loop of asyncio whose time is that of a `MockClock`."""
 
     def __init__(self, clock: MockClock) -> None:
-        self._mock_clock = clock
+        self.mock_clock: MockClock = clock
         self._timers: list[tuple[float, int, ClockedTimer]] = []
         self._timer_numbers = itertools.count()
-        self._idle_waiters: list[asyncio.Future[None]] = []
+        self._idle_waiters: dict[asyncio.Future[None], float] = {}
         super().__init__(HookedSelector(self._wait))
 
     def time(self) -> float:
-        return self._mock_clock.current_time()
+        return self.mock_clock.current_time()
 
     def call_at(
         self, when: float, callback: Callable[[*Args], object], *args: *Args, context: Context | None = None
@@ -133,11 +133,14 @@ class ClockedLoop(asyncio.SelectorEventLoop):
         # With a timeout, the virtual clock would jump to the deadline immediately.
         await super().shutdown_default_executor()
 
-    async def wait_until_idle(self) -> None:
-        """Wait until no callback and no socket is ready, and no timer is due."""
+    async def wait_until_idle(self, cushion: float = 0.0) -> None:
+        """Wait until no callback and no socket is ready, and no timer is due, for ``cushion`` real seconds."""
         waiter = self.create_future()
-        self._idle_waiters.append(waiter)
-        await waiter
+        self._idle_waiters[waiter] = cushion
+        try:
+            await waiter
+        finally:
+            del self._idle_waiters[waiter]
 
     def _wait(self, select: Callable[[float], Ready], timeout: float | None) -> Ready:
         """Schedule the timers that are due, and return the sockets that ``select`` reports as ready.
@@ -158,12 +161,13 @@ class ClockedLoop(asyncio.SelectorEventLoop):
     def _idle(self, select: Callable[[float], Ready]) -> Ready:
         """Wake the callers of `wait_until_idle`. If there are none, sleep or move the clock to the next timer."""
         if self._idle_waiters:
-            for waiter in self._idle_waiters:
-                if not waiter.cancelled():
+            shortest = min(self._idle_waiters.values())
+            ready = select(shortest)
+            for waiter, cushion in self._idle_waiters.items():
+                if cushion == shortest and not ready and not waiter.done():
                     waiter.set_result(None)
-            self._idle_waiters.clear()
-            return []
-        clock = self._mock_clock
+            return ready
+        clock = self.mock_clock
         deadline = self._next_deadline()
         sleep = min(clock.deadline_to_sleep_time(deadline), MAX_SLEEP)
         if deadline == math.inf or sleep <= clock.autojump_threshold:

@@ -195,6 +195,7 @@ class SystemHolder:
             async with self._system:
                 self._entered.set()
                 await self._may_leave.wait()
+                self._system._runtime.drain.disable()  # pyright: ignore[reportPrivateUsage] # `_finish_messages` replaces it
         except BaseException as error:  # noqa: BLE001 - the test or the fixture raises it
             self._error = error
             if self._test_scope is not None:

@@ -63,7 +63,6 @@ async def main() -> None:
         print(f"Balance: {balance}")
 
         system.spawn(Behaviors.spy(manager(), spy, spy_children=True), "manager").tell("order-1")
-        await anyio.sleep(0.05)
 
 
 if __name__ == "__main__":

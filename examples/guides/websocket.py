@@ -67,7 +67,6 @@ async def main() -> None:
     async with ActorSystem("websocket") as system:
         ref = system.spawn(chat("wss://chat.example"), "chat")
         ref.tell("hello")
-        await anyio.sleep(0.05)
 
 
 if __name__ == "__main__":

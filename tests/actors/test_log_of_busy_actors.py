@@ -11,6 +11,7 @@ from trio.testing import MockClock
 
 from casty_trio import ActorContext, ActorSystem, Behaviors, MemoryStore
 from casty_trio._stores.records import StateClaim, StoredState
+from casty_trio.settings import ActorSettings
 from tests.event_loops import run
 
 Ctx = ActorContext[Any]
@@ -62,7 +63,7 @@ def test_log_names_busy_actors_after_a_second(
     """L3: with the line at which they wait, but without idle actors and parents that wait for their children."""
 
     async def main() -> float:
-        async with ActorSystem() as system:
+        async with ActorSystem(settings=ActorSettings(grace=0.5 if handler is busy_in_background else 5)) as system:
             system.spawn(Behaviors.receive(handler), "actor").tell(8.0)
             system.spawn(Behaviors.receive(busy), "idle")
             await anyio.sleep(0.1)

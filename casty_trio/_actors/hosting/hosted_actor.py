@@ -16,14 +16,15 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol
 import anyio
 
 from casty_trio._actors.hosting.deferred_messages import DeferredMessages
-from casty_trio._actors.hosting.open_work import OpenWork
+from casty_trio._actors.hosting.open_work import CancelledWork, OpenWork
 from casty_trio._actors.mailbox.items import UNCOUNTED, StopAfterQueue
 from casty_trio._actors.mailbox.timers import Timer
 from casty_trio._actors.policy import ActorPolicy
-from casty_trio._actors.refs import AdaptedMessage, AskedMessage, ReplySlot
+from casty_trio._actors.refs import AdaptedMessage, AskedMessage, repeat_or_fail
 from casty_trio._actors.supervision.life_cycle import FINISHING, RUNNING
 from casty_trio._base.deadlines import ScheduledCall
 from casty_trio._base.event_loop import current_time
+from casty_trio.errors import ActorStoppedError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -69,12 +70,14 @@ class HostedActor(ActorPolicy):
         deferred: the messages that it does not handle while its shard is about to move; None at other times.
     """
 
-    __slots__ = ("_host", "cell", "deferred", "planned_stop", "told_to_stop", "work")
+    __slots__ = ("_cancelled", "_exceeded_setting", "_host", "cell", "deferred", "planned_stop", "told_to_stop", "work")
     stops_escalation: ClassVar[bool] = True
     is_hosted: ClassVar[bool] = True
 
     def __init__(self, cell: ActorCell[Any], host: MembershipStatusView) -> None:
         self._host = host
+        self._cancelled: CancelledWork | None = None
+        self._exceeded_setting = ""  # for the warning about cancelled work; empty if there is none
         self.told_to_stop: bool = False
         self.planned_stop: StopAfterQueue | None = None
         self.deferred: DeferredMessages | None = None
@@ -239,20 +242,24 @@ class HostedActor(ActorPolicy):
             self.cell.runtime.watch_deadline(item.end_limit)
         return item
 
-    def on_reply_pending(self, slot: ReplySlot) -> None:
-        self.work.add_ask(slot)
-
     def on_stop_requested(self) -> None:
         self.told_to_stop = True
 
     def before_children_stop(self, failure: Exception | None) -> None:
-        """Log and count the work that ends unfinished, because the actor has to stop."""
+        """Record the work that ends unfinished, because the actor has to stop."""
+        self._cancelled = CancelledWork(self.cell)
         is_cancelled = anyio.current_effective_deadline() == -math.inf  # with the system, so no setting gives it more time
-        if self.told_to_stop and failure is None and not is_cancelled and (work := self.work.describe()):
-            self.cell.runtime.report_cancelled_work(self.cell.path, work, self.stop_setting)
+        if self.told_to_stop and failure is None and not is_cancelled:
+            self._exceeded_setting = self.stop_setting
 
     def on_ended(self) -> None:
-        self.work.end(fail_asks=self.told_to_stop)
+        cancelled, self._cancelled = self._cancelled, None
+        if cancelled is not None and self.told_to_stop:
+            if self._exceeded_setting and (work := cancelled.describe()):
+                self.cell.runtime.report_cancelled_work(self.cell.path, work, self._exceeded_setting)
+            for slot in cancelled.asks:
+                if not slot.closed:
+                    repeat_or_fail(slot, ActorStoppedError(f"{self.cell.path} had to stop before it replied"))
         self.deferred = None
         if self.planned_stop is not None and self.planned_stop.end_limit is not None:
             self.planned_stop.end_limit.close()

@@ -15,8 +15,10 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 
+from casty_trio._actors.actor_task import ActorTask, running_task
 from casty_trio._actors.mailbox.items import UNCOUNTED, MessagesWaiting
 from casty_trio._actors.mailbox.message_size import MessageLoad
+from casty_trio._actors.mailbox.observers import DrainObserver, LossObserver
 from casty_trio._actors.refs import AskedMessage, ReplySlot
 from casty_trio._base.event_loop import Parking, current_time, delay_ctrl_c, postpone_cancel_if, running_loop
 from casty_trio._base.refs.keyed_message import without_key
@@ -61,13 +63,15 @@ class Waiter:
     Attributes:
         side: the side of the channel, or the ref, on which it waits.
         message: the message that it sends, or has received.
+        task: the task of the actor that sends; None for other code.
         is_served: whether its message was sent or received.
         error: the exception that it has to raise, because a side was closed.
     """
 
-    __slots__ = ("error", "is_served", "message", "parking", "side")
+    __slots__ = ("error", "is_served", "message", "parking", "side", "task")
 
-    def __init__(self, side: object, message: object = None) -> None:
+    def __init__(self, side: object, message: object = None, task: ActorTask | None = None) -> None:
+        self.task: ActorTask | None = task
         self.side: object = side
         self.message: Any = message
         self.is_served: bool = False
@@ -122,18 +126,23 @@ class MailboxChannel(Generic[M]):
         appended: the number of items that were added at the end of the queue.
         meter: records when items arrive; None without an actor, or without metrics.
         stamps_each: whether `offer` calls the meter also if the queue is not empty.
+        drain: follows the work of the actor while its system drains; else None.
+        losses: counts the work that the actor loses while the program stops it; else None.
     """
 
     __slots__ = (
         "_clean_at",
+        "_is_plain",
         "_items",
         "_on_wait",
         "_parking",
         "appended",
+        "drain",
         "is_awaited",
         "is_closed",
         "items",
         "load",
+        "losses",
         "meter",
         "overflow",
         "owner",
@@ -160,6 +169,22 @@ class MailboxChannel(Generic[M]):
         self.stamps_each: bool = False
         self._parking: Parking | None = None
         self._clean_at = -math.inf
+        self.drain: DrainObserver | None = None
+        self.losses: LossObserver | None = None
+        self._is_plain = load is None  # unbounded, open, and not drained
+
+    def report_work(self, drain: DrainObserver | None) -> None:
+        """Report each change of the queue to ``drain`` from now on. None ends the reports."""
+        self.drain = drain
+        self._is_plain = self.load is None and not self.is_closed and drain is None
+        self.take = self._items.popleft if drain is None else partial(self._take_reported, drain)
+
+    def report_losses(self, losses: LossObserver) -> None:
+        self.losses = losses
+
+    def _take_reported(self, drain: DrainObserver) -> M:
+        drain.on_taken()
+        return self._items.popleft()
 
     @property
     def position(self) -> int:
@@ -188,7 +213,7 @@ class MailboxChannel(Generic[M]):
         Raises:
             MailboxFullError: the mailbox is full, and `overflow` is ``"reject"``.
         """
-        if self.load is None and not self.is_closed:  # as in `accept`: this is the path of most messages
+        if self._is_plain:  # as in `accept`: this is the path of most messages
             if (self.stamps_each or not self._items) and self.meter is not None:
                 self.meter.stamp()
             self._items.append(item)  # before the counts, because it raises near the recursion limit
@@ -213,6 +238,8 @@ class MailboxChannel(Generic[M]):
             self.reserve(item)
             if self.meter is not None:
                 self.meter.stamp()
+            if self.drain is not None:
+                self.drain.on_queued(item)
             self._items.append(item)
             self.appended += 1
             if self.is_awaited:
@@ -239,14 +266,19 @@ class MailboxChannel(Generic[M]):
         """
         if self.senders is None:
             self.senders = WaitingLine()
-        waiter = Waiter(side, item)
+        waiter = Waiter(side, item, running_task())
         with postpone_cancel_if(lambda: waiter.is_served):
             await self.senders.wait(waiter)
 
     def admit_sender(self) -> None:
         """Queue the message of the sender that has waited longest."""
         assert self.senders  # the caller has checked it
-        self.accept(self.senders.serve().message)
+        sender = self.senders.serve()
+        if self.drain is None:
+            self.accept(sender.message)
+        else:
+            with self.drain.sending_for(sender.task):
+                self.accept(sender.message)
 
     def _admits(self, item: M) -> bool:
         """Whether a new message may be queued. If not, the overflow rule applies."""
@@ -276,6 +308,8 @@ class MailboxChannel(Generic[M]):
         for index, item in enumerate(self._items):
             if self._may_drop(item):
                 del self._items[index]
+                if self.drain is not None:
+                    self.drain.on_removed(index)
                 self.load.remove(item)
                 return [item]
         return []
@@ -313,6 +347,8 @@ class MailboxChannel(Generic[M]):
         if items and self.meter is not None:
             # For the metrics, they get the arrival time of the first queued item.
             (self.meter.arrival if self._items else self.meter.stamp)()
+        if self.drain is not None:
+            self.drain.on_returned(items)
         self._items.extendleft(reversed(items))
         if items:
             self.wake()
@@ -341,7 +377,10 @@ class MailboxChannel(Generic[M]):
         removed: list[M] = []
         kept: list[M] = []
         for item in self._items:
-            (removed if condition(item) else kept).append(item)
+            is_removed = condition(item)
+            (removed if is_removed else kept).append(item)
+            if is_removed and self.drain is not None:
+                self.drain.on_removed(len(kept))
         if removed:
             self._items.clear()
             self._items.extend(kept)
@@ -364,6 +403,9 @@ class MailboxChannel(Generic[M]):
     def close(self) -> None:
         """Drop all later messages, and those of the senders that wait."""
         self.is_closed = True
+        self._is_plain = False
+        if self.drain is not None:
+            self.drain.on_progress()
         self.is_awaited = False
         while self.senders:
             self.admit_sender()

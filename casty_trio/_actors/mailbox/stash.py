@@ -64,6 +64,8 @@ class ActorStash(context.Stash[M]):
             return
         self._take_room(message)
         self.has_added = True
+        if self._mailbox.drain is not None:
+            self._mailbox.drain.on_stashed()
         if self.stored is not None and self.stored.message is message:
             self._items.append(self.stored)  # its message stays in the store, and is counted when it is handled
             self.stored = None

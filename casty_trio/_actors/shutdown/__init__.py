@@ -1,4 +1,4 @@
-"""Shuts a system down in phases, and logs the actors that delay it.
+"""Shuts a system down in phases, lets its actors finish their work, and logs the actors that delay it.
 
-Start with `phases`.
+Start with `phases`, then read `drain`.
 """

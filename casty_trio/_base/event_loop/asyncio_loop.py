@@ -17,7 +17,15 @@ import anyio
 from anyio.abc import TaskGroup
 from sniffio import current_async_library_cvar
 
-from casty_trio._base.event_loop.interface import EventLoop, LoopName, Parking, WrappedCoroutine, module_of
+from casty_trio._base.event_loop.interface import (
+    THREAD_CUSHION,
+    EventLoop,
+    LoopName,
+    Parking,
+    WrappedCoroutine,
+    is_frozen,
+    module_of,
+)
 
 Ts = TypeVarTuple("Ts")
 
@@ -270,6 +278,13 @@ class AsyncioLoop(EventLoop):
     def suspend(self) -> tuple[object, Callable[[], object]]:
         future = DelayedWakeUp()
         return next(future.__await__()), partial(future.set_result, None)
+
+    def is_frozen(self) -> bool:
+        return is_frozen(getattr(self._loop, "mock_clock", None))  # only the `ClockedLoop` of the test kit has one
+
+    async def wait_until_blocked(self) -> None:
+        loop: Any = self._loop
+        await loop.wait_until_idle(THREAD_CUSHION)
 
     def current_task(self) -> asyncio.Task[Any] | None:
         try:

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextvars import Context
 from types import FrameType
-from typing import Any, Literal, Protocol, Self, TypeAlias, TypeVarTuple
+from typing import Any, Final, Literal, Protocol, Self, TypeAlias, TypeVarTuple
 
 Ts = TypeVarTuple("Ts")
+
+THREAD_CUSHION: Final = 0.05
+"""Seconds of real time for which all tasks have to wait before they count as blocked. A thread may wake one meanwhile."""
 
 LoopName: TypeAlias = Literal["trio", "asyncio"]
 
@@ -103,6 +107,14 @@ class EventLoop(ABC):
             The value that the task's coroutine has to yield to the scheduler, and a function that continues the task.
         """
 
+    @abstractmethod
+    def is_frozen(self) -> bool:
+        """Whether the clock is a ``MockClock`` that never advances by itself."""
+
+    @abstractmethod
+    async def wait_until_blocked(self) -> None:
+        """Wait until all other tasks wait. Call it only if `is_frozen`."""
+
     # --- The current task ---------------------------------------------------------------------------------------------
 
     @abstractmethod
@@ -178,6 +190,11 @@ class WrappedCoroutine(Coroutine[Any, Any, Any]):
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._coroutine, name)  # such as ``cr_frame``, for stack traces
+
+
+def is_frozen(clock: object) -> bool:
+    # Not by its class, because that would import Trio's tools for tests.
+    return getattr(clock, "rate", None) == 0 and getattr(clock, "autojump_threshold", None) == math.inf
 
 
 def module_of(frame: FrameType) -> str:

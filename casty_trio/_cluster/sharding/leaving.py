@@ -36,6 +36,10 @@ class ShardHandOver:
         """Whether messages wait here for shards that other members have, or will get."""
         return any(region.router.held.count and region.must_hand_off for region in self._running())
 
+    def staying_types(self) -> list[ActorCell[Any]]:
+        """The parents of the `staying_entities`."""
+        return [region.cell for region in self._running() if not region.must_hand_off]
+
     def staying_entities(self) -> list[ActorCell[Any]]:
         """The entities that no other member takes. Beside other members, that is known only after `stop_hosting`."""
         return [

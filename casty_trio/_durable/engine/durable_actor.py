@@ -131,6 +131,14 @@ class DurableActor:
 
     def on_stored(self, outcomes: list[Outcome]) -> None:
         """Send the replies and messages that have waited for the commit of these outcomes, and start their timers."""
+        drain = self.cell.mailbox.drain
+        if drain is None:
+            self._release(outcomes)
+        else:
+            with drain.releasing(len(outcomes)):
+                self._release(outcomes)
+
+    def _release(self, outcomes: list[Outcome]) -> None:
         now = self._clock()
         for outcome in outcomes:
             if outcome.span is not None:
@@ -262,6 +270,10 @@ class DurableActor:
         record, the next owner would count the attempt as a crash.
         """
         return bool(self.changes) or self.attempts.is_ending(self)
+
+    @property
+    def unstored(self) -> int:
+        return len(self.changes)
 
     async def wait_stored(self, max_changes: int = 0) -> None:
         """Wait until no more than ``max_changes`` changes are unstored, or all are lost."""

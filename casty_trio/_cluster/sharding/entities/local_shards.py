@@ -136,12 +136,7 @@ class LocalShards:
 
     def has_tasks(self, before: float) -> bool:
         """Whether an entity still runs a background task that delays its stop, and that started by the time ``before``."""
-        tasks = (
-            task
-            for entity in self._entities.all_actors()
-            if entity.cell.children is not None
-            for task in entity.cell.children.open_work()
-        )
+        tasks = (task for entity in self._entities.all_actors() for task in entity.work.background_tasks())
         return any(task.started_at <= before for task in tasks)
 
     async def finish(self, until: float) -> None:

@@ -1,0 +1,68 @@
+"""Counts the open work that a stop leaves unfinished, for one warning (L22)."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+from typing import Any
+
+from casty_trio._actors.cell import ActorCell
+from casty_trio._actors.hosting.open_work import count_lost_tasks, is_work, open_asks, with_descendants
+from casty_trio._actors.refs import ReplySlot
+from casty_trio._base.refs.ref import ActorRef
+
+
+class LostWork:
+    """The messages, tasks and asks that some stopping actors lose. The counts are complete when all of them have ended."""
+
+    def __init__(self) -> None:
+        self._cells: dict[str, ActorCell[Any]] = {}
+        self._messages: Counter[str] = Counter()
+        self._tasks: Counter[str] = Counter()
+        self._asks: list[tuple[str, ReplySlot]] = []
+
+    def observe(self, cells: Iterable[ActorCell[Any]]) -> None:
+        """Count the losses of these actors from now on. An entity or a singleton among them must have no successor."""
+        for cell in cells:
+            if cell.mailbox.losses is None:
+                self._cells[cell.path] = cell
+                cell.mailbox.report_losses(self)
+
+    def on_dropped(self, path: str, item: object) -> None:
+        self._messages[path] += is_work(item)
+
+    def on_stopping(self, path: str) -> None:
+        cell = self._cells.pop(path, None)
+        if cell is None or cell.policy.is_hosted:  # it has its own warning about tasks and asks
+            return
+        if count := count_lost_tasks(cell):
+            self._tasks[path] += count
+        self._asks += [(path, slot) for slot in open_asks(cell)]  # another actor may still reply
+
+    def summarize(self) -> str:
+        """Describe the losses for the log, and forget the actors. The result is empty if nothing was lost."""
+        asks = Counter(path for path, slot in self._asks if not slot.closed)
+        lost = self._messages + self._tasks + asks
+        self._cells.clear()
+        self._asks.clear()
+        if not lost:
+            return ""
+        kinds = {"background tasks": self._tasks.total(), "asks without a reply": asks.total()}
+        details = ", ".join(f"{kind}: {count}" for kind, count in kinds.items() if count)
+        return f"{lost.total()} unhandled messages, for {', '.join(sorted(lost)):.200}" + (
+            f" (including {details})" if details else ""
+        )
+
+
+class StopWarning:
+    """Warns about the work that a plain actor and its descendants lose by ``system.stop``, when the actor has ended."""
+
+    def __init__(self, cell: ActorCell[Any]) -> None:
+        self._runtime = cell.runtime
+        self._lost = LostWork()
+        self._lost.observe(with_descendants(cell))
+
+    def on_actor_ended(self, ref: ActorRef[Any], failure: Exception | None) -> None:
+        if (lost := self._lost.summarize()) and self._runtime.repeat_log.allows("stops with unhandled messages"):
+            text = "stop() has left %s: to let an actor finish, send it a last message for which it returns stopped()"
+            self._runtime.log.warning(text, lost)
