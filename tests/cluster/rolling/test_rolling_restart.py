@@ -1,4 +1,7 @@
-"""Three nodes restart in turn while a client keeps them busy. Each message is handled once, and no ask fails."""
+"""Three nodes restart in turn under the load of a client, while a fourth joins.
+
+Each message is handled once, and no ask fails.
+"""
 
 from functools import partial
 from random import Random
@@ -15,6 +18,7 @@ from tests.cluster.rolling.workload import Load, Work, spawn_actors
 from tests.long_cases import long_after
 
 NODES = ("n1", "n2", "n3")
+JOINING = "n4"
 TIMEOUT = 60.0
 
 
@@ -33,14 +37,20 @@ def test_rolling_restart_of_simulated_nodes_loses_nothing(seed: int) -> None:
             await nodes.form(*NODES)
             async with ClusterClient(contacts, NAME, messages=[Work], env=sim.env("client")) as client:
                 load = Load(client, rng)
+                members = list(NODES)
+                joins_beside = rng.choice(NODES)
                 async with load.running():
                     for name in rng.sample(NODES, len(NODES)):
                         await trio.sleep(rng.uniform(0, 2))
                         sim.host(name).terminate()
+                        if name == joins_beside:
+                            await trio.sleep(rng.uniform(0, 1))
+                            nodes.start(JOINING)
+                            members.append(JOINING)
                         assert await nodes.wait_ended(name) is None
                         await trio.sleep(rng.uniform(0, 1))
                         nodes.start(name)
-                        await nodes.wait_formed(*NODES)
+                        await nodes.wait_formed(*members)
                 await trio.sleep(10)  # subscribers finish their work, and late duplicates arrive
                 assert load.problems(handled) == []
 
@@ -50,7 +60,7 @@ def test_rolling_restart_of_simulated_nodes_loses_nothing(seed: int) -> None:
 @pytest.mark.slow
 async def test_rolling_restart_of_real_processes_loses_nothing() -> None:
     """C8, S2, S8: the nodes run on Trio, asyncio and uvloop. The oldest leaves first, so the singleton has to move."""
-    async with processes(len(NODES), module="tests.cluster.rolling.child") as nodes:
+    async with processes(len(NODES) + 1, module="tests.cluster.rolling.child") as nodes:
 
         def handled() -> list[str]:
             return [label for node in nodes.nodes.values() for label in node.handled]
@@ -59,15 +69,18 @@ async def test_rolling_restart_of_real_processes_loses_nothing() -> None:
             node = nodes.nodes[name]
             await nodes.wait(lambda: len(node.handled) > 100, TIMEOUT, f"{name} to be busy")
             await nodes.say(name, "leave")
+            if name == NODES[0]:
+                await nodes.say(JOINING, "go")
             await nodes.wait(lambda: name in nodes.ended, TIMEOUT, f"{name} to end")
             assert node.how == "left", nodes.told()
             await nodes.start(name, NODES)
-            await nodes.agreed(*NODES, within=TIMEOUT)
+            await nodes.agreed(*NODES, JOINING, within=TIMEOUT)
 
         for name in NODES:
             await nodes.start(name, NODES[:1])
+        await nodes.start(JOINING, NODES, go=False)
         await nodes.agreed(*NODES, within=TIMEOUT)
-        contacts = [(child.HOST, node.port) for node in nodes.nodes.values()]
+        contacts = [(child.HOST, nodes.nodes[name].port) for name in NODES]
         async with ClusterClient(contacts, child.NAME, messages=[Work]) as client:
             load = Load(client, Random(0))
             async with load.running():

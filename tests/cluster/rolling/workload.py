@@ -1,4 +1,4 @@
-"""A client keeps a service, a pool, a group of subscribers, a singleton and entities busy, with default settings."""
+"""A client keeps services, a pool, a group of subscribers, a singleton and entities busy, with default settings."""
 
 from __future__ import annotations
 
@@ -24,6 +24,8 @@ from casty_trio import (
 )
 
 WORK_SECONDS = 0.05
+LATE_SECONDS = 3.0
+"""The time until a late reply. It is longer than a leave that does not wait for it."""
 CALLERS = 3
 """The concurrent callers of each target. With more than one, messages are queued when a node leaves."""
 
@@ -36,19 +38,32 @@ class Work:
     reply_to: ActorRef[str] | None = None
 
 
+@dataclass(frozen=True)
+class Step:
+    """A message of a service to itself: ``left`` more steps follow before the reply."""
+
+    work: Work
+    left: int
+
+
 SERVICE: ServiceKey[Work] = ServiceKey("service")
 POOL: ServiceKey[Work] = ServiceKey("pool")
+LATE_REPLIES = ("task", "timer", "pipes")
+"""The names of the services that reply after their handler has returned."""
 TOPIC: Topic[Work] = Topic("work")
 
 
 def spawn_actors(system: ClusteredActorSystem, record: Callable[[str], None]) -> None:
     """Spawn the actors of one node. They call ``record`` with the label of each message that they have handled."""
 
-    async def work(ctx: ActorContext[Work], message: Work) -> None:
-        await anyio.sleep(WORK_SECONDS)
+    def finish(message: Work) -> None:
         record(message.label)
         if message.reply_to is not None:
             message.reply_to.tell(message.label)
+
+    async def work(ctx: ActorContext[Work], message: Work) -> None:
+        await anyio.sleep(WORK_SECONDS)
+        finish(message)
 
     async def serve(ctx: ActorContext[Work], message: Work) -> None:
         account: ActorRef[Work] = system.entity_ref("account", message.label[-1])
@@ -65,6 +80,35 @@ def spawn_actors(system: ClusteredActorSystem, record: Callable[[str], None]) ->
     clients.register_service(system.spawn(Behaviors.discoverable(Behaviors.receive(serve), key=SERVICE), "service"))
     clients.register_service(system.spawn(Behaviors.singleton(worker), "singleton"))
     clients.register_subscriber(TOPIC, system.spawn(worker, "subscriber"), group="workers")
+    spawn_late_services(system, finish)
+
+
+def spawn_late_services(system: ClusteredActorSystem, finish: Callable[[Work], None]) -> None:
+    async def finish_later(message: Work) -> None:
+        await anyio.sleep(LATE_SECONDS)
+        finish(message)
+
+    def in_task(ctx: ActorContext[Work | Step], message: Work | Step) -> None:
+        assert isinstance(message, Work)
+        ctx.start_soon(finish_later, message)
+
+    def by_timer(ctx: ActorContext[Work | Step], message: Work | Step) -> None:
+        if isinstance(message, Step):
+            finish(message.work)
+        elif message.reply_to is None:  # a timer is no open work by itself, only the ask that waits for it
+            finish(message)
+        else:
+            ctx.timers.once(message.label, LATE_SECONDS, Step(message, 0))
+
+    def by_pipes(ctx: ActorContext[Work | Step], message: Work | Step) -> None:
+        step = message if isinstance(message, Step) else Step(message, 4)
+        if step.left:
+            ctx.pipe_to_self(anyio.sleep(LATE_SECONDS / 4), lambda _: Step(step.work, step.left - 1))
+        else:
+            finish(step.work)
+
+    for name, handler in zip(LATE_REPLIES, (in_task, by_timer, by_pipes), strict=True):
+        system.spawn(Behaviors.discoverable(Behaviors.receive(handler), key=ServiceKey(name)), name)
 
 
 class Load:
@@ -86,9 +130,10 @@ class Load:
         """Send messages during the block. Its end waits for the open asks."""
         client = self._client
         targets: dict[str, Callable[[], ActorRef[Work]]] = {
-            "service": lambda: self._rng.choice(client.lookup(SERVICE).instances).ref,
+            "service": partial(self._choose, SERVICE),
             "service by path": lambda: client.service_ref("/service"),
-            "pool": lambda: self._rng.choice(client.lookup(POOL).instances).ref,
+            "pool": partial(self._choose, POOL),
+            **{name: partial(self._choose, ServiceKey[Work](name)) for name in LATE_REPLIES},
             "singleton": lambda: client.service_ref("/singleton"),
             "entity": lambda: client.entity_ref("account", str(self._rng.randrange(20))),
         }
@@ -105,6 +150,9 @@ class Load:
         counts = Counter(handled)
         wrong = [f"{label} was handled {counts[label]} times" for label in sorted(self.expected) if counts[label] != 1]
         return self._failed_asks + wrong
+
+    def _choose(self, key: ServiceKey[Work]) -> ActorRef[Work]:
+        return self._rng.choice(self._client.lookup(key).instances).ref
 
     async def _call(self, target: str, find: Callable[[], ActorRef[Work]]) -> None:
         while not self._is_stopping:
