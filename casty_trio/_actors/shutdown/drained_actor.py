@@ -136,7 +136,7 @@ class DrainedActor:
         self._current = mark if is_starting or cell.handles_message or cell.current.message is not None else IGNORED
         self._stop = mark if cell.life.is_stopping and not is_served else IGNORED
         self._stash = mark if cell.extras.used_stash else IGNORED
-        self._asks = [(slot, mark) for slot in open_asks(cell)]
+        self._asks: list[tuple[ReplySlot, Mark]] = [(slot, mark) for slot in open_asks(cell)]
         if cell.current.slot is not None:
             self.on_asked(cell.current.slot)
         self._tasks: dict[BackgroundTask, Mark] = {}
