@@ -329,9 +329,6 @@ class Dispatcher:
             has_started: whether the actor has had a handler since its last start or restart.
         """
         losses = self._mailbox.losses
-        is_cancelled = self._current.message is not None and not self.is_last_message_own
-        if losses is not None and is_cancelled and not self._policy.is_hosted:  # else `CancelledWork` counts it
-            losses.on_dropped(self._ref.path, self._current.message)
         self.report_cancelled("the actor had to stop")
         if self._current.slot is not None:
             self._current.give_up_ask(ActorStoppedError(f"{self._ref.path} stopped while it handled the message"))

@@ -33,7 +33,7 @@ Context = ActorContext[Any]
 
 
 def stage(to: Ref | list[Any], seconds: float = 0.01) -> Behavior[Any]:
-    async def receive(ctx: Context, message: object) -> None:
+    async def receive(ctx: ActorContext[int], message: int) -> None:
         await anyio.sleep(seconds)
         if isinstance(to, list):
             to.append(message)
@@ -170,6 +170,48 @@ async def test_warning_counts_what_a_task_sends_after_the_end_of_its_mailbox(cap
     assert counts_in(caplog) == [1]
 
 
+async def test_warning_counts_a_flush_that_is_cancelled(autojump_clock: MockClock, caplog: pytest.LogCaptureFixture) -> None:
+    async def collect(ctx: Context, mailbox: MailboxReceiveChannel[int]) -> None:
+        await anyio.sleep(len([number async for number in mailbox]))
+
+    async with ActorSystem() as system:
+        fill(system.spawn(Behaviors.task(collect), "batcher"), 1)
+        fill(system.spawn(stage([], 0.1), "slow"), 100)
+    assert "/batcher, /slow (including cancelled handlers: 1)" in warnings_in(caplog)[-1]
+
+
+async def test_warning_counts_the_backlog_below_an_actor_that_stops_itself(
+    autojump_clock: MockClock, caplog: pytest.LogCaptureFixture
+) -> None:
+    def setup(ctx: Context) -> Behavior[int]:
+        child = ctx.spawn(stage(got))
+        return Behaviors.receive(lambda ctx, number: child.tell(number) if number < 100 else Behaviors.stopped())
+
+    got: list[int] = []
+    async with ActorSystem() as system:
+        fill(system.spawn(Behaviors.setup(setup)), 101)
+    assert counts_in(caplog) == [100 - len(got)]
+
+
+async def test_messages_pass_between_the_singletons_of_a_lone_node(autojump_clock: MockClock) -> None:
+    got: list[int] = []
+    async with lone_node() as system:
+        last = system.spawn(Behaviors.singleton(stage(got)), "last")
+        fill(system.spawn(Behaviors.singleton(stage(last)), "first"), 10)
+    assert got == list(range(10))
+
+
+async def test_messages_from_the_thread_of_a_handler_are_handled() -> None:
+    async def receive(ctx: Context, number: int) -> None:
+        await anyio.to_thread.run_sync(anyio.from_thread.run_sync, sink.tell, number)
+
+    got: list[int] = []
+    async with ActorSystem() as system:
+        sink = system.spawn(stage(got))
+        fill(system.spawn(Behaviors.receive(receive)), 5)
+    assert got == list(range(5))
+
+
 # --- Work without an end -----------------------------------------------------------------------------------------------
 
 
@@ -206,13 +248,18 @@ def reader(ctx: Context, other: Ref) -> Behavior[Any]:
     return Behaviors.receive(lambda ctx, message: ctx.start_soon(anyio.sleep_forever))
 
 
+def stasher(ctx: Context, other: Ref) -> Behavior[Any]:
+    ctx.stash.add(1)
+    return Behaviors.ignore()
+
+
 def piped_wait(ctx: Context, other: Ref) -> Behavior[Any]:
     ctx.pipe_to_self(anyio.sleep_forever())
     return Behaviors.ignore()
 
 
 @pytest.mark.parametrize("new_system", [ActorSystem, lone_node])
-@pytest.mark.parametrize("endless", [poller, slow_timer, producer, puller, reader, piped_wait])
+@pytest.mark.parametrize("endless", [poller, slow_timer, producer, puller, reader, stasher, piped_wait])
 async def test_endless_work_does_not_delay_the_end(
     autojump_clock: MockClock,
     caplog: pytest.LogCaptureFixture,
@@ -224,7 +271,7 @@ async def test_endless_work_does_not_delay_the_end(
         system.spawn(Behaviors.setup(lambda ctx: endless(ctx, other)))
         await anyio.sleep(GRACE + 0.05)
     assert anyio.current_time() < GRACE + 0.5
-    assert len(warnings_in(caplog)) <= (endless in {poller, slow_timer, producer})
+    assert len(warnings_in(caplog)) <= (endless in {poller, slow_timer, producer, stasher})
 
 
 def start_ping_pong(system: ActorSystem) -> None:

@@ -55,7 +55,7 @@ from casty_trio import (
 from casty_trio._base.interfaces.events import ClusterClientEvent
 from casty_trio.errors import ReconnectTimeoutError
 from casty_trio.events import ClusterClientUp, Connected, ContactPointRemoved, ContactPoints, Disconnected, MessageDropped
-from casty_trio.settings import ClientSettings, LinkSettings
+from casty_trio.settings import ActorSettings, ClientSettings, LinkSettings
 from casty_trio.testing import Conditions, Simulation
 from tests.cluster.membership.simulated_clusters import NAME, PORT, Cluster, cluster, run
 from tests.internals import node_of, runtime_of
@@ -521,7 +521,7 @@ def test_node_that_left_and_keeps_running_has_no_clients() -> None:
 
 
 def test_long_ask_does_not_keep_the_client_at_a_leaving_contact() -> None:
-    """K3, K5: the client changes its contact within 10 s. The outcome of the ask is unknown."""
+    """K3, K5: the client changes its contact within 10 s after the drain (C8). The outcome of the ask is unknown."""
 
     async def program(nodes: Cluster, client: ClusterClient, received: Received) -> None:
         old_contact = contact_name(client)
@@ -538,7 +538,7 @@ def test_long_ask_does_not_keep_the_client_at_a_leaving_contact() -> None:
             nursery.start_soon(ask_and_fail)
             await trio.sleep(1)
             nursery.start_soon(system.leave)
-            with trio.fail_after(10):
+            with trio.fail_after(ActorSettings().grace + 10):
                 await anext(connections)
                 assert await greet(client) != old_contact
 

@@ -127,8 +127,8 @@ def lone_node() -> ClusteredActorSystem:
 
 def counts_in(caplog: pytest.LogCaptureFixture) -> list[int]:
     """The amount of lost work in each warning about it."""
-    lines = [line for line in warnings_in(caplog) if re.search("unhandled|was cancelled", line)]
-    return [sum(map(int, re.findall(r"(\d+) unhandled", line) or re.findall(r": (\d+)[,)]", line))) for line in lines]
+    lines = [line for line in warnings_in(caplog) if re.search("unhandled|was cancelled|drops", line)]
+    return [sum(map(int, re.findall(r"(\d+) unhandled", line) or re.findall(r"(\d+)[,)]", line))) for line in lines]
 
 
 def each_work(test: Callable[..., Any]) -> Any:

@@ -41,6 +41,8 @@ class ActorStash(context.Stash[M]):
     _items: list[object] = field(default_factory=lambda: [])
     stored: StoredItem | None = None
     """The stored message that a durable actor handles now, until `add` has put it into the stash."""
+    added_at: float = 0.0
+    """The time of the last call of `add`."""
     has_added: bool = False
     """Whether `add` was called since a durable actor has reset this flag."""
 
@@ -64,6 +66,7 @@ class ActorStash(context.Stash[M]):
             return
         self._take_room(message)
         self.has_added = True
+        self.added_at = self._runtime.clock()
         if self._mailbox.drain is not None:
             self._mailbox.drain.on_stashed()
         if self.stored is not None and self.stored.message is message:

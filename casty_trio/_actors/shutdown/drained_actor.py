@@ -18,12 +18,13 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Generator, Sequence
 from contextlib import AbstractContextManager, contextmanager
+from contextvars import copy_context
 from enum import IntEnum
 from typing import Any, Final
 
 import anyio
 
-from casty_trio._actors.actor_task import ActorTask, running_task
+from casty_trio._actors.actor_task import ActorTask, running_task, task_in
 from casty_trio._actors.behaviors.behavior import Pool
 from casty_trio._actors.cell import ActorCell
 from casty_trio._actors.hosting.open_work import is_open, open_asks, open_stash, started_tasks
@@ -32,6 +33,7 @@ from casty_trio._actors.mailbox.timers import Timer
 from casty_trio._actors.refs import AskedMessage, ReplySlot
 from casty_trio._actors.supervision.children import BackgroundTask
 from casty_trio._actors.supervision.life_cycle import RESTARTING, STARTING
+from casty_trio._base.event_loop import running_loop
 
 
 class Mark(IntEnum):
@@ -95,7 +97,10 @@ class DrainedActors:
 
     def cause(self) -> Mark:
         """The mark of the work that the running code does."""
-        return self.mark_of(running_task()) if self._cause is None else self._cause
+        if self._cause is not None:
+            return self._cause
+        is_callback = running_loop().current_task() is None  # on asyncio, the thread of a handler sends in this way
+        return self.mark_of(task_in(copy_context()) if is_callback else running_task())
 
     def is_caused_by(self, task: ActorTask | None) -> bool:
         return self._cause is None and task is not None and running_task() is task
@@ -121,8 +126,8 @@ class DrainedActor:
         cell: the actor.
         actors: all actors of the drain.
         mark: the mark of the work that the actor has now.
-        is_served: whether the actor is a service, a subscriber or an entity, or below one. Its pipes count at any age. Its
-            start does not count, because that would delay the moves.
+        is_served: whether the actor is a service, a subscriber or an entity, or below one. Its pipes and its stash
+            count at any age. Its start does not count, because that would delay the moves.
     """
 
     def __init__(self, cell: ActorCell[Any], actors: DrainedActors, mark: Mark, *, is_served: bool) -> None:
@@ -140,6 +145,7 @@ class DrainedActor:
         if cell.current.slot is not None:
             self.on_asked(cell.current.slot)
         self._tasks: dict[BackgroundTask, Mark] = {}
+        self._awaited_tasks: list[BackgroundTask] = []
         self._changes = cell.extras.unstored if mark is AWAITED else 0  # the number of awaited changes of a durable state
         for task in started_tasks(cell):
             self._add_task(task, mark)
@@ -159,7 +165,8 @@ class DrainedActor:
         self._current = self._current.promoted()
         self._stash = self._stash.promoted()
         self._asks = [(slot, mark.promoted()) for slot, mark in self._asks if not slot.closed]
-        self._tasks = {task: mark.promoted() for task, mark in self._tasks.items()}
+        self._tasks = {task: mark.promoted() for task, mark in self._tasks.items() if not task.has_ended}
+        self._awaited_tasks = [task for task, mark in self._tasks.items() if mark is AWAITED]
         self._changes = self.cell.extras.unstored
         self._actors.add_work(self)
 
@@ -174,8 +181,8 @@ class DrainedActor:
             or self._stop is AWAITED
             or (self._current is AWAITED and not (is_pool or self._is_producer or cell.life.state is RESTARTING))
             or (self._changes and cell.extras.is_storing)
-            or (self._stash is AWAITED and any(map(self._is_needed, open_stash(cell))))
-            or any(self._tasks.get(task) is AWAITED and self._counts(task) for task in started_tasks(cell))
+            or (self._stash is AWAITED and any(map(self._is_needed, open_stash(cell, at_any_age=self.is_served))))
+            or self._has_tasks()
             or self._owes_reply()
         )
 
@@ -195,10 +202,18 @@ class DrainedActor:
             return True
         return not self.cell.policy.is_hosted and is_open(self.cell, task)  # an entity has more time, after the moves
 
+    def _has_tasks(self) -> bool:
+        tasks = self._awaited_tasks
+        while tasks and (tasks[-1].has_ended or not self._counts(tasks[-1])):
+            tasks.pop()
+        return bool(tasks)
+
     def _add_task(self, task: BackgroundTask, mark: Mark) -> None:
         if self._counts(task):
             self._tasks[task] = mark
             task.expect_end()
+            if mark is AWAITED:
+                self._awaited_tasks.append(task)
         elif task.is_pipe or self.cell.policy.is_hosted:  # its result may still come in time
             self._tasks[task] = mark
 

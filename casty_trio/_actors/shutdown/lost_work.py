@@ -18,11 +18,12 @@ class LostWork:
     def __init__(self) -> None:
         self._cells: dict[str, ActorCell[Any]] = {}
         self._messages: Counter[str] = Counter()
+        self._handlers: Counter[str] = Counter()
         self._tasks: Counter[str] = Counter()
         self._asks: list[tuple[str, ReplySlot]] = []
 
     def observe(self, cells: Iterable[ActorCell[Any]]) -> None:
-        """Count the losses of these actors from now on. An entity or a singleton among them must have no successor."""
+        """Count the losses of these actors from now on. An entity among them must have no successor."""
         for cell in cells:
             if cell.mailbox.losses is None:
                 self._cells[cell.path] = cell
@@ -30,6 +31,9 @@ class LostWork:
 
     def on_dropped(self, path: str, item: object) -> None:
         self._messages[path] += is_work(item)
+
+    def on_cancelled(self, path: str) -> None:
+        self._handlers[path] += 1
 
     def on_stopping(self, path: str) -> None:
         cell = self._cells.pop(path, None)
@@ -42,13 +46,13 @@ class LostWork:
     def summarize(self) -> str:
         """Describe the losses for the log, and forget the actors. The result is empty if nothing was lost."""
         asks = Counter(path for path, slot in self._asks if not slot.closed)
-        lost = self._messages + self._tasks + asks
+        lost = self._messages + self._handlers + self._tasks + asks
         self._cells.clear()
         self._asks.clear()
         if not lost:
             return ""
-        kinds = {"background tasks": self._tasks.total(), "asks without a reply": asks.total()}
-        details = ", ".join(f"{kind}: {count}" for kind, count in kinds.items() if count)
+        kinds = {"cancelled handlers": self._handlers, "background tasks": self._tasks, "asks without a reply": asks}
+        details = ", ".join(f"{kind}: {counts.total()}" for kind, counts in kinds.items() if counts)
         return f"{lost.total()} unhandled messages, for {', '.join(sorted(lost)):.200}" + (
             f" (including {details})" if details else ""
         )
@@ -64,5 +68,5 @@ class StopWarning:
 
     def on_actor_ended(self, ref: ActorRef[Any], failure: Exception | None) -> None:
         if (lost := self._lost.summarize()) and self._runtime.repeat_log.allows("stops with unhandled messages"):
-            text = "stop() has left %s: to let an actor finish, send it a last message for which it returns stopped()"
+            text = "stop() has left %s: wait for this work first, or let the end of the block stop the actor"
             self._runtime.log.warning(text, lost)

@@ -8,6 +8,7 @@ from typing import Any, cast
 import anyio
 
 from casty_trio._actors.behaviors.behavior import Behaviors, Singleton, check_initial_behavior, collect_wrappers
+from casty_trio._actors.cell import ActorCell
 from casty_trio._actors.service_nursery import ServiceNursery
 from casty_trio._base.event_loop import current_time, open_nursery
 from casty_trio._base.interfaces.context import Mailbox
@@ -113,6 +114,10 @@ class SingletonService:
     @property
     def hosts_nothing(self) -> bool:
         return all(manager.is_empty for manager in self._managers.values())
+
+    def staying_singletons(self) -> list[ActorCell[Any]]:
+        """The parents of the singletons that no other node could take."""
+        return [manager.cell for manager in self._managers.values() if manager.is_last_host]
 
     async def hand_over(self) -> None:
         async with open_nursery() as nursery:

@@ -29,7 +29,6 @@ from casty_trio._actors.behaviors.behavior import Behaviors, Singleton
 from casty_trio._actors.cell import ActorCell
 from casty_trio._actors.context import Context, new_cell
 from casty_trio._actors.hosting.hosted_actor import HostedActor
-from casty_trio._actors.hosting.open_work import open_stash, with_descendants
 from casty_trio._actors.local_refs import LocalRef
 from casty_trio._actors.metrics.statistics import ActorKind
 from casty_trio._actors.policy import ActorPolicy
@@ -181,13 +180,12 @@ class SingletonInstance(HostedActor):
         keeps_messages: whether unhandled messages go to the next actor, instead of becoming dead letters.
     """
 
-    __slots__ = ("_is_last", "has_failed", "keeps_messages", "manager", "ref")
+    __slots__ = ("has_failed", "keeps_messages", "manager", "ref")
 
     def __init__(self, manager: SingletonManager, behavior: Behavior[Any], mailbox: Mailbox | None) -> None:
         parent = manager.cell
         self.manager: SingletonManager = manager
         self.has_failed: bool = False
-        self._is_last = False
         self.keeps_messages: bool = False
         cell = new_cell(
             parent.runtime,
@@ -205,15 +203,6 @@ class SingletonInstance(HostedActor):
     def load(self, load_state: Callable[[], Awaitable[Behavior[Any]]]) -> Awaitable[Behavior[Any]]:
         self.manager.require_store()
         return load_state()
-
-    def become_last(self) -> None:
-        """Record that no other node takes the messages of this actor, whose node leaves."""
-        self._is_last = True
-
-    def has_open_work(self, waited: float) -> bool:
-        awaits_stash = self._is_last and waited < self.cell.runtime.settings.grace  # otherwise, the stash moves
-        has_stash = awaits_stash and any(True for cell in with_descendants(self.cell) for _ in open_stash(cell))
-        return has_stash or super().has_open_work(waited)
 
     def recovers_lost_changes(self, error: AskError) -> bool:
         """Restart the actor from its stored state after a failed commit. Always returns True: the actor need not stop."""
@@ -363,11 +352,13 @@ class SingletonManager:
         while not self._is_released:
             await self._changed.wait()
 
+    @property
+    def is_last_host(self) -> bool:
+        """Whether no other node could take the singleton."""
+        return not self._state.has_others
+
     async def hand_over(self) -> None:
         """The node leaves: stop the actor, release the lease, and wait until the next host has its messages."""
-        if self._instance is not None and not self._state.has_others:
-            self._instance.become_last()
-            self._runtime.drain.lost.observe([self._instance.cell])
         self.retire()
         while not self.is_empty:
             await self._changed.wait()
