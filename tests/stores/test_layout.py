@@ -252,6 +252,29 @@ async def test_system_without_heartbeats_prevents_an_incompatible_migration_of_i
     assert await add_one(database) == 2
 
 
+async def test_migration_names_a_long_transaction_and_does_not_queue_behind_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    database = new_database()
+    await identity_of(PostgresStore(database))
+
+    async def read_without_waiting() -> None:
+        while True:
+            query(database, "SET lock_timeout = '100ms'; SELECT FROM casty_run")
+            await anyio.sleep(0.3)
+
+    with psycopg.connect(database, application_name="pg_dump") as backup:
+        backup.execute("SELECT FROM casty_run")
+        add_migration(monkeypatch, "ALTER TABLE casty_entity ADD COLUMN added integer", compatible=True)
+        await identity_of(PostgresStore(database))
+        add_migration(monkeypatch, "ALTER TABLE casty_run ADD COLUMN added integer", compatible=True)
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(read_without_waiting)
+            with pytest.raises(StoreLayoutError, match=rf"the session {backup.info.backend_pid} \(pg_dump\)"):
+                await identity_of(PostgresStore(database))
+            tasks.cancel_scope.cancel()
+    await identity_of(PostgresStore(database))
+    assert run_sql(database, LAYOUTS) == [(3, 1)]
+
+
 def test_row_of_a_killed_node_does_not_prevent_a_migration(location: str, monkeypatch: pytest.MonkeyPatch) -> None:
     assert main(("state", "migrate", location)) == 0
     run_sql(location, ADD_MEMBER)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Final
 
 from psycopg.errors import InsufficientPrivilege, ObjectInUse
@@ -51,6 +52,33 @@ SET LOCAL statement_timeout = 0;
 """
 """Waits for other nodes that migrate. A migration may take long, but must not wait long for a table: all nodes would wait
 behind it."""
+
+ALTERED_TABLE: Final = re.compile(r"ALTER\s+TABLE\s+(casty_\w+)")
+
+REFUSE_LONG_TRANSACTIONS: Final = """\
+DO $wait$ DECLARE holders text[]; sessions text; BEGIN
+FOR attempt IN 1..40 LOOP
+    SELECT array_agg(l.virtualtransaction), string_agg(DISTINCT coalesce(
+        'the session ' || l.pid || coalesce(' (' || nullif(a.application_name, '') || ')', ''), 'a prepared transaction'
+    ), ', ') INTO holders, sessions
+    FROM pg_locks l JOIN pg_database d ON d.oid = l.database JOIN pg_class c ON c.oid = l.relation
+    LEFT JOIN pg_stat_activity a ON a.pid = l.pid
+    WHERE d.datname = current_database() AND c.relname = ANY ('{{{tables}}}')
+        AND c.relnamespace = (SELECT relnamespace FROM pg_class, casty_store s WHERE oid = s.tableoid AND layout < {layout})
+        AND l.pid IS DISTINCT FROM pg_backend_pid() AND l.mode <> 'SIReadLock'
+        AND (l.mode <> 'ShareUpdateExclusiveLock' OR a.usesysid IS NOT NULL)
+        AND (holders IS NULL OR l.virtualtransaction = ANY (holders));
+    IF holders IS NULL THEN RETURN; END IF;
+    PERFORM pg_sleep(0.05);
+END LOOP;
+RAISE object_in_use USING MESSAGE = 'a long transaction, such as a backup, uses tables that the migration has to lock: '
+    || sessions || '. Wait for its end, or end it with pg_terminate_backend';
+END $wait$;
+"""
+"""Fails unless the transactions that use ``tables`` end within two seconds, or the store already has ``layout``.
+
+It polls, because all nodes would queue behind a request for the lock. The age of a transaction cannot replace this: other
+roles may not see it. Autovacuum, which has no user, does not count, because it gives way."""
 
 STORE_TABLE: Final = """\
 CREATE TABLE IF NOT EXISTS casty_store (
@@ -160,7 +188,8 @@ def migrate(connection: PostgresConnection, migrations: Migrations[str]) -> None
     """Apply the missing migrations. If there are none, this takes no lock, and needs no right to change anything.
 
     Raises:
-        StoreLayoutError: the layout is too new, nodes have to stop first, or the role may not change the tables.
+        StoreLayoutError: the layout is too new, nodes have to stop first, a long transaction uses the tables, or the role
+            may not change them.
     """
     script = _script(connection, migrations)
     if not script:
@@ -209,6 +238,8 @@ def _script(connection: PostgresConnection, migrations: Migrations[str]) -> str:
     script = LOCK + CREATE_SCHEMA.format(schema=connection.schema)
     if found.number == 0:
         script += STORE_TABLE
+    elif tables := sorted({quote(name) for each in missing for name in ALTERED_TABLE.findall(each.sql)}):
+        script += REFUSE_LONG_TRANSACTIONS.format(tables=",".join(tables), layout=missing[-1].layout.number)
     for each in missing:
         guard = REFUSE_NODES.format(heartbeats=heartbeats) if each.needs_stop else ""
         statements = each.sql.strip().removesuffix(";") or "NULL"  # a migration may concern only SQLite
