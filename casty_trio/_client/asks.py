@@ -101,7 +101,7 @@ class ClientAsk(msgspec.Struct, eq=False):
             return
         is_unsent = not self.repeated and self.stream.is_waiting(self.number)
         if is_unsent and isinstance(slot, AskSlot) and isinstance(slot.error, AskTimeoutError):
-            slot.error = NotConnectedError(*slot.error.args)
+            slot.error = NotConnectedError(self.asks.with_refusal(str(slot.error)))
         self.stream.cancel(self.number)
 
 
@@ -111,6 +111,7 @@ class ClientAsks:
     Attributes:
         open: the asks by number.
         last_number: the number of the latest ask. It is random at first: whoever knows it can reply to the next asks.
+        refusal: why the client refuses the nodes that it reaches; empty if it has accepted the last one.
         durable_types: the sharded types whose entities are durable. Their asks may be repeated.
     """
 
@@ -119,6 +120,11 @@ class ClientAsks:
         self.open: dict[int, ClientAsk] = {}
         self.last_number: int = 0
         self.durable_types: set[str] = set()
+        self.refusal: str = ""
+
+    def with_refusal(self, message: str) -> str:
+        """Append `refusal` to an error message about a missing connection."""
+        return f"{message}; {self.refusal}" if self.refusal else message
 
     def send(self, target: Any, message: object, slot: ReplySlot) -> None:
         """Send the message of a new ask to a `ClusterRef`. If that raises, nothing was sent."""

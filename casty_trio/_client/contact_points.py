@@ -22,10 +22,10 @@ from casty_trio._base.interfaces.events import ContactPointAdded, ContactPointRe
 from casty_trio._base.interfaces.member import Member, MemberStatus
 from casty_trio._base.logs import Log, ThrottledLogger, library_logger
 from casty_trio._base.refs.address import format_address
-from casty_trio._client.runtime import ClientRuntime
+from casty_trio._client.runtime import ClientRuntime, discard_link
 from casty_trio._wire.discovery.lookups import Lookup, ask_once
 from casty_trio._wire.transport.connector import RETRY, describe_dial_error
-from casty_trio._wire.transport.link import ABORT_TIMEOUT, Link
+from casty_trio._wire.transport.link import Link
 from casty_trio._wire.transport.session import PERMANENT, UNTRUSTED
 from casty_trio.errors import ConnectError, HandshakeError, ReconnectTimeoutError
 
@@ -46,7 +46,7 @@ DISCOVERY_TIMEOUT: Final = 60.0
 NEXT_DIAL: Final = 1.0
 """Seconds after which the next contact point is dialled, too, if one has not replied."""
 
-QUIET_REFUSALS: Final = frozenset({"", "closed", "timeout", "busy"})
+QUIET_REFUSALS: Final = frozenset({"", "closed", "timeout", "busy", "store"})
 """Codes of refusals that are usual while a node stops or starts. An empty one means that the node cannot be reached."""
 
 PATIENCE: Final = 5.0
@@ -260,9 +260,7 @@ class ContactFinder:
             raise unwrap_group(group, anyio.get_cancelled_exc_class()) from None
         finally:
             for _, link in links:  # two have replied at the same time, or this call is cancelled
-                link.abandon("another contact replied")
-                with anyio.move_on_after(ABORT_TIMEOUT, shield=True):  # else a cancellation would leave the next ones open
-                    await link.run(lambda kind, body: None)
+                await discard_link(link, "another contact replied")
 
     async def _discover(self, discovery: Lookup, errors: dict[str, Exception], *, is_first: bool) -> bool:
         """Update the contact points from the discovery, and return whether it has found a node.

@@ -97,7 +97,8 @@ class ClientRuns:
                 error_class = AskTimeoutError
                 if reply := await self._ask_contact(request, deadline):
                     return reply
-        raise error_class(f"{request} has timed out after {timeout:g} s: no node of {self._runtime.system_name} has replied")
+        text = f"{request} has timed out after {timeout:g} s: no node of {self._runtime.system_name} has replied"
+        raise error_class(self._runtime.asks.with_refusal(text))
 
     async def _wait_for_contact(self, request: RunRequest, deadline: float) -> RunReply | None:
         """Return None when there is a contact, unless the store has the reply before."""

@@ -13,6 +13,8 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcon
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+import anyio
+
 from casty_trio._actors.local_refs import LocalRef, find_adapter
 from casty_trio._actors.refs import WatchableRef
 from casty_trio._actors.runtime import ActorRuntime
@@ -30,7 +32,7 @@ from casty_trio._base.settings import Settings
 from casty_trio._client.asks import ClientAsk, ClientAsks, ask_error
 from casty_trio._wire.serialization.codec import Codec
 from casty_trio._wire.transport.connector import Connector
-from casty_trio._wire.transport.link import Link
+from casty_trio._wire.transport.link import ABORT_TIMEOUT, Link
 from casty_trio._wire.transport.session import Dial, Identity, Offer, uid_of
 from casty_trio.errors import HandshakeError, SystemClosedError, UsageError
 
@@ -38,6 +40,11 @@ if TYPE_CHECKING:
     from casty_trio._stores.member_directory import StoreDirectory
 
 log: Log = library_logger("client")
+
+OTHER_STORE: Final = (
+    "the heartbeats of a node do not arrive in the client's store, which is probably a copy: give the client the store of "
+    "the nodes, or start a node on the copy"
+)
 
 CLIENT_EVENTS: Final[EventTypes] = (
     events.ClientEvent,
@@ -51,6 +58,13 @@ CLIENT_EVENTS: Final[EventTypes] = (
     events.LoopBlocked,
 )
 """The events of a client and of its actors."""
+
+
+async def discard_link(link: Link, reason: str) -> None:
+    """Close a connection that has not been used, even if the caller is cancelled."""
+    link.abandon(reason)
+    with anyio.move_on_after(ABORT_TIMEOUT, shield=True):
+        await link.run(lambda kind, body: None)
 
 
 class ClientRuntime:
@@ -163,7 +177,29 @@ class ClientRuntime:
 
         Unless ``any_cluster`` is set, the node must be in the same cluster as the last contact: another deployment may have
         taken over its address. If the node refuses the secret and the store has a newer one, the dial is repeated.
+
+        The node's heartbeats must arrive in the client's store, because a backup has the same addresses and secret.
         """
+        link = await self._authenticate(address, any_cluster=any_cluster)
+        try:
+            await self._check_store(link.peer)
+        except BaseException:
+            await discard_link(link, "the client has not found the node's heartbeats in its store")
+            raise
+        return link
+
+    async def _check_store(self, node: Offer) -> None:
+        is_known = self.cluster != 0 and node.cluster == self.cluster  # so a reconnect needs no store
+        if self.directory is not None and node.heartbeats is not None and not is_known:
+            has_heartbeats = await self.directory.has_heartbeats(node.uid, node.heartbeats)
+            if has_heartbeats is None:  # an outage of a copy must not let the client into the original cluster
+                has_heartbeats = not self.asks.refusal
+            if not has_heartbeats:
+                self.asks.refusal = OTHER_STORE
+                raise HandshakeError("store", OTHER_STORE)
+        self.asks.refusal = ""
+
+    async def _authenticate(self, address: tuple[str, int], *, any_cluster: bool) -> Link:
         admit = None if any_cluster else self._refuse_stranger
         dial = partial(self.connector.dial, self.identity, *address, admit, Dial(int(address in self.direct)))
         if self.directory is not None:

@@ -140,6 +140,7 @@ class _ClientThread:
             if self._has_entered and needs_node:
                 await self._parts.wait_for_first_node()
         if not self._has_tried.is_set() or (self._has_entered and needs_node and not self._parts.ready.is_set()):
-            raise NotConnectedError(f"the client has not reached a node of {self._client.name} within {timeout:g} s")
+            text = f"the client has not reached a node of {self._client.name} within {timeout:g} s"
+            raise NotConnectedError(self._parts.runtime.asks.with_refusal(text))
         if not self._has_entered:
             raise LoopEndedError

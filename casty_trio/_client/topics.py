@@ -155,7 +155,7 @@ class FollowedTopics:
             await follower.decided.wait()
         if not follower.decided.is_set():
             text = f"{topic!r} cannot be followed: no contact has replied within {ASK_TIMEOUT:g} s"
-            raise NotConnectedError(text) if self._link is None else AskTimeoutError(text)
+            raise NotConnectedError(self._runtime.asks.with_refusal(text)) if self._link is None else AskTimeoutError(text)
         if follower.error is not None:
             raise follower.error
 

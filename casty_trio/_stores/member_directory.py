@@ -26,6 +26,9 @@ ROTATION_TIMEOUT: Final = 10.0
 
 POLL_INTERVAL: Final = 0.25
 
+CHECK_TIMEOUT: Final = 1.0
+"""Seconds for which the check of a node waits for the store, in addition to the duration of the previous read."""
+
 
 class StoreDirectory:
     """Reads the addresses of the nodes and their secrets from a store.
@@ -49,6 +52,9 @@ class StoreDirectory:
         self._system = system
         self._on_secrets = on_secrets
         self._secrets: tuple[str, ...] = ()
+        self._counters: dict[int, int] = {}  # of heartbeats, by the uid of the node
+        self._is_standby = False
+        self._read_seconds = 0.0
         self._turn = anyio.Lock(fast_acquire=True)
         self._open_store: StateStore | None = None
         self.has_cluster: bool = False
@@ -119,6 +125,28 @@ class StoreDirectory:
                     return False  # the caller reports the refusal
         return self._secrets != refused
 
+    async def has_heartbeats(self, uid: int, counter: int) -> bool | None:
+        """Whether the node ``uid`` has a row with at least the heartbeat ``counter``. A copy of its store has a lower one.
+
+        This reads the store unless the previous read proves it. Returns None if the store is a standby, or cannot be read in
+        time.
+        """
+
+        def has_arrived() -> bool:
+            return self._counters.get(uid, -1) >= counter
+
+        if has_arrived():
+            return True
+        left = anyio.current_effective_deadline() - anyio.current_time()
+        with anyio.move_on_after(min(CHECK_TIMEOUT + self._read_seconds, max(0, left / 2))), suppress(DiscoveryError):
+            async with self._turn:
+                await self._read()
+                if counter == 0 and not has_arrived():  # a new node listens before it has written its row
+                    await anyio.sleep(POLL_INTERVAL)
+                    await self._read()
+                return None if self._is_standby else has_arrived()
+        return None
+
     async def call(self, function: Callable[[StateStore], Awaitable[T]]) -> T:
         """Call a function with the store, which is open for writing. The connection stays open unless the call fails.
 
@@ -144,13 +172,17 @@ class StoreDirectory:
 
     async def _read(self) -> MemberTable:
         await self._close()
+        started_at = anyio.current_time()
         try:
             async with _opened(self._store) as store:
+                self._is_standby = await store.is_standby()
                 table = await store.members(self._system)
         except Exception as error:  # each database has its own exceptions
             reason = str(error) if isinstance(error, CastyError) else describe_error(error)
             raise DiscoveryError(f"{self._store!r} cannot be read: {reason}") from error
         self.has_cluster = bool(table.version) and not table.other_system
+        self._read_seconds = anyio.current_time() - started_at
+        self._counters = {row.uid: row.counter for row in table.rows}
         self._secrets = table.secrets
         self._on_secrets(table.secrets)
         return table

@@ -172,6 +172,11 @@ class StateStore(MemberStore):
         """Return the reason why the current call takes long, for the log; by default empty, which means unknown."""
         return ""
 
+    async def is_standby(self) -> bool:
+        """Whether `open_read_only` has connected to a replica, which may lack the latest commits."""
+        await checkpoint()
+        return False
+
     async def old_snapshot(self) -> str:
         """Describe a session that has held its snapshot for minutes, which slows queues down; empty if there is none."""
         await checkpoint()

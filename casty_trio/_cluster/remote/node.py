@@ -76,6 +76,7 @@ class Node:
         refs: converts between refs and addresses.
         incoming: decodes, delivers and refuses received messages.
         protocol_errors: how many connections were closed because of what the peer has sent.
+        heartbeats: the heartbeat counter for handshakes, see `Offer`.
     """
 
     def __init__(
@@ -105,6 +106,7 @@ class Node:
             runtime.all_settings.access, self.throttled_log, runtime.env.rng, runtime.env.max_open_files()
         )
         self.protocol_errors: int = 0
+        self.heartbeats: int | None = None
         self.connections: dict[PeerConnection, None] = {}
         self.nursery: ServiceNursery = ServiceNursery(runtime.name)
         self._addresses = addresses
@@ -137,7 +139,8 @@ class Node:
     def identity(self) -> Identity:
         """The identity that this node gives in handshakes."""
         runtime = self.runtime
-        return Identity(runtime.name, "node", self.node_id, runtime.uid, *self.address, cluster=self.cluster.cluster_id)
+        names = runtime.name, "node", self.node_id, runtime.uid, *self.address
+        return Identity(*names, cluster=self.cluster.cluster_id, heartbeats=self.heartbeats)
 
     @asynccontextmanager
     async def listen(self) -> AsyncGenerator[Listener[ByteStream]]:

@@ -82,6 +82,7 @@ class StoreMembership:
         self._previous_cluster = 0  # the id that the table had before its current one
         self._bad_rounds = 0  # failed or slow ones in a row
         self._problem_reported_at = -math.inf
+        cluster.node.heartbeats = 0
         cluster.store.request_table = lambda: self._is_due.set()
         cluster.store.explain_wait = self._explain_wait
         cluster.runtime.shutdown.add_step("connections", self._remove_own_rows)
@@ -185,6 +186,7 @@ class StoreMembership:
         self._watcher.observe(now(), table, increased=increases)
         self._previous_uids &= {row.uid for row in table.rows}
         cluster.node.connector.use_stored_secrets(self.table.secrets)
+        cluster.node.heartbeats = 0 if self._watcher.own_row is None else self._watcher.own_row.counter
         self._apply(started_at, known)
         if increases:
             cluster.store.report_still_counters([uid for uid in cluster.by_uid if self._watcher.stands_still(uid)])

@@ -737,7 +737,8 @@ class PostgresStore(SqlStore):
         """Create the tables, or bring them to the latest layout, as a node does at its start. This blocks.
 
         Raises:
-            StoreLayoutError: the layout is too new, nodes have to stop first, or the role may not change the tables.
+            StoreLayoutError: the layout is too new, nodes have to stop first, a long transaction uses the tables, or the
+                role may not change them.
         """
         from casty_trio._stores.postgres.layout import migrate
 
@@ -809,6 +810,9 @@ class PostgresStore(SqlStore):
 
         code = getattr(error, "sqlstate", None) or ""  # psycopg's own errors have none
         return isinstance(error, DataError | UnicodeError) or code.startswith(REFUSALS)
+
+    async def is_standby(self) -> bool:
+        return await self._execute("SELECT pg_is_in_recovery()") == [(True,)]
 
     async def old_snapshot(self) -> str:
         rows = await self._execute(OLD_SNAPSHOT, MAX_SNAPSHOT_AGE)

@@ -89,6 +89,7 @@ class Identity:
         port: the port that others can dial, or 0.
         uid_secret: the secret with which a client proves its uid, see `uid_of`.
         cluster: the id of a node's cluster; 0 if it is in none.
+        heartbeats: see `Offer`.
     """
 
     system: str
@@ -99,6 +100,7 @@ class Identity:
     port: int = 0
     uid_secret: bytes = field(default=b"", repr=False)
     cluster: int = 0
+    heartbeats: int | None = None
 
 
 FIRST_CLIENT_UID: Final = 2**62
@@ -133,6 +135,8 @@ class Offer(msgspec.Struct, frozen=True, array_like=True):
         views_only: whether a node dials only to exchange the views of the cluster. Such a connection is also accepted from
             a process that was declared gone.
         cluster: the id of the sender's cluster, or 0. Clients use it to recognize strangers.
+        heartbeats: the counter that a node has last read from its row in the store, or 0; None without a store. A copy of
+            the store has a lower counter.
     """
 
     version: int
@@ -150,6 +154,7 @@ class Offer(msgspec.Struct, frozen=True, array_like=True):
     seen: Annotated[int, Meta(ge=0, le=2**63 - 1)] = 0
     views_only: bool = False
     cluster: Annotated[int, Meta(ge=0, le=2**63 - 1)] = 0
+    heartbeats: Annotated[int, Meta(ge=0, le=2**63 - 1)] | None = None
 
 
 class Dial(msgspec.Struct, frozen=True):
@@ -535,7 +540,7 @@ class Session:
         limits = self.limits
         names = (me.system, me.role, me.node_id, me.uid, me.host, me.port)
         offer = Offer(PROTOCOL_VERSION, *names, self._nonce, limits.max_frame, limits.max_message, *astuple(self.dial))
-        return encode(replace(offer, cluster=me.cluster))
+        return encode(replace(offer, cluster=me.cluster, heartbeats=me.heartbeats))
 
     def _put(self, kind: int, body: bytes) -> None:
         self._outbox += b"".join(encode_frame(kind, body, MAX_HANDSHAKE_FRAME))
