@@ -19,7 +19,7 @@ from casty_trio._wire.transport.frames import FrameKind
 from casty_trio._wire.transport.link import open_link
 from casty_trio._wire.transport.session import Session
 from casty_trio.errors import HandshakeError, SettingsError, SystemClosedError
-from casty_trio.settings import LinkSettings
+from casty_trio.settings import ActorSettings, LinkSettings
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.remote.bad_peers import dial
 from tests.internals import node_of
@@ -255,7 +255,7 @@ def test_node_accepts_again_after_a_lack_of_file_descriptors(loop_name: str, mon
 
 
 def test_node_stops_in_time_with_connected_clients() -> None:
-    """L3, L5: the open asks of the clients fail immediately."""
+    """L3, L5: the open asks of the clients fail immediately after the drain (L22)."""
     outcomes = list[str]()
 
     async def ask_until_stopped(sim: Simulation, number: int) -> None:
@@ -275,7 +275,7 @@ def test_node_stops_in_time_with_connected_clients() -> None:
             assert len(node_of(host.node).connections) == 30
             stopped_at = trio.current_time()
             await host.stop()
-            assert trio.current_time() - stopped_at < 1.2
+            assert trio.current_time() - stopped_at < ActorSettings().grace + 1.2
             assert not node_of(host.node).connections
         assert outcomes == ["failed"] * 30
         assert running_tasks() == before

@@ -26,6 +26,7 @@ from casty_trio import (
     ShardEnvelope,
     ShardingSettings,
 )
+from casty_trio.settings import ActorSettings
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.membership.simulated_clusters import Cluster
 from tests.cluster.sharding.several_nodes import run_cluster
@@ -311,7 +312,7 @@ def test_passivated_entity_gets_the_result_of_its_child() -> None:
     simulate(scenario, 1)
 
 
-def test_stashed_message_of_a_child_does_not_delay_passivation() -> None:
+def test_stashed_message_of_a_child_delays_passivation_only_for_the_grace_period() -> None:
     def stash(ctx: ActorContext[str], message: str) -> None:
         ctx.stash.add(message)
 
@@ -326,7 +327,7 @@ def test_stashed_message_of_a_child_does_not_delay_passivation() -> None:
         async with make_node(sim) as system:
             system.spawn(Behaviors.sharded(room, num_shards=4), "room")
             system.entity_ref("room", "a").tell("later")
-            await trio.sleep(1)
+            await trio.sleep(ActorSettings().grace + 1)
             assert system.report().type("room").running == 0
 
     simulate(scenario, 1)

@@ -20,6 +20,7 @@ from casty_trio import (
     ShardEnvelope,
 )
 from casty_trio._base.interfaces.events import HandOffStarted
+from casty_trio.errors import ActorFailedError
 from tests.cluster.membership.simulated_clusters import Cluster
 from tests.cluster.sharding.several_nodes import collect_events, run_cluster
 from tests.cluster.sharding.stores import FaultyStore
@@ -178,14 +179,14 @@ def test_asks_between_stopping_entities_fail_soon() -> None:
         system = cluster.systems["n1"]
         fill(system)
         await trio.sleep(1)
-        failed = list[ActorStoppedError]()
+        failed = list[Exception]()
 
         async def ask(one: str, other: str) -> None:
             ref: ActorRef[Any] = system.entity_ref("account", one)
             for _turn in range(10):
                 try:
                     _: int = await system.ask(ref, lambda r: Check(r, other), timeout=60.0)
-                except ActorStoppedError as error:
+                except (ActorStoppedError, ActorFailedError) as error:
                     failed.append(error)
                     return
 
@@ -194,6 +195,7 @@ def test_asks_between_stopping_entities_fail_soon() -> None:
                 nursery.start_soon(ask, one, other)
             assert await leave(cluster, "n1") < 8
         assert set(bank.saved) >= {IDS[-1]}
+        assert all(isinstance(error.__cause__ or error, ActorStoppedError) for error in failed)
 
     run_cluster(1, scenario)
 

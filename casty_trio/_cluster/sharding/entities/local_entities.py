@@ -232,6 +232,8 @@ class HostedEntity(HostedActor):
 
     @property
     def stop_setting(self) -> str:
+        if self.mailbox.losses is not None:  # no other node takes the entity, so only its tasks get the time of a move
+            return "ShardingSettings.leave_timeout for tasks, and ActorSettings.grace for other work"
         is_passivated = self.paused is not None and self.paused.can_continue
         return "EntitySettings.stop_timeout" if is_passivated else "ShardingSettings.leave_timeout"
 
