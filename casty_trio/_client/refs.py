@@ -74,7 +74,7 @@ class ClientRefs:
         self.router: StreamRouter = router
         self.asks: ClientAsks = runtime.asks
         self.send_windows: SendWindows = SendWindows()
-        self.state_codec: StateCodec = StateCodec(self.codec, self._write_lasting_ref, self.read_ref)
+        self.state_codec: StateCodec = StateCodec(self.codec, self._write_lasting_ref, self.read_ref, warn=log.warning)
 
     def entity_ref(self, shard_type: str, entity_id: str | None, num_shards: int | None = None) -> ActorRef[Any]:
         """Return the ref to an entity or, without an id, to its whole sharded type; see `ClusterClient.entity_ref`."""

@@ -7,15 +7,20 @@ are not called, because each may have other parameters.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Generator
+from contextlib import contextmanager, suppress
 from typing import Any
 
-from casty_trio._base.failures import error_message
+from casty_trio._base.failures import error_message, escaped
 from casty_trio._durable.entities.messages import Raised
 from casty_trio._wire.serialization.stored.annotation_codec import AnnotationCodec
 from casty_trio._wire.serialization.stored.state_codec import StateCodec
-from casty_trio._wire.serialization.types.message_types import UNRESOLVABLE, class_annotation
+from casty_trio._wire.serialization.types.message_types import (
+    UNRESOLVABLE,
+    class_annotation,
+    resolved_annotation,
+    signature_of,
+)
 from casty_trio._wire.serialization.types.type_inspection import subclasses
 from casty_trio._wire.serialization.types.type_names import wire_name
 from casty_trio.errors import ApplicationError, DecodeError, EncodeError, UnsupportedTypeError
@@ -27,6 +32,8 @@ class ErrorCodec:
     def __init__(self, codec: StateCodec) -> None:
         self._codec = codec
         self._any = AnnotationCodec(codec, "casty_trio", "ApplicationError", "field", Any)
+        self._any.is_stored = False  # it also admits the classes of `_register_parameters`
+        self._registered: set[type] = set()
         self._fields: dict[tuple[type, str], AnnotationCodec] = {}
         self._classes: dict[str, type[ApplicationError]] = {}
 
@@ -41,13 +48,14 @@ class ErrorCodec:
             return mask(value) if type(value) is str else value
 
         cls = type(error)
+        self._register_parameters(cls)
         classes = tuple(wire_name(each) for each in cls.__mro__ if issubclass(each, ApplicationError))
         try:
             fields = {
                 name: self._field(cls, name).encode(masked(value), check=True) for name, value in fields_of(error).items()
             }
             args = tuple(map(masked, error.args))
-            return Raised(classes, mask(error_message(error)), self._any.encode(args), fields)
+            return Raised(classes, mask(error_message(error)), self._any.encode_unchanged(args), fields)
         except EncodeError as problem:
             raise EncodeError(
                 f"{cls.__name__} cannot be sent to the caller: give it only values that can be sent, in attributes that its "
@@ -57,15 +65,37 @@ class ErrorCodec:
     def decode(self, raised: Raised) -> ApplicationError:
         """Create the error of a reply. If this program lacks its class, the result has the nearest base class."""
         cls = next(filter(None, map(self._class_named, raised.classes)), ApplicationError)
+        self._register_parameters(cls)
         error = cls.__new__(cls)
         for name, value in raised.fields.items():
             if not name.startswith("__"):
-                with suppress(DecodeError, AttributeError):  # from another version of the class
+                with self._warn_if_unreadable(cls, name), suppress(AttributeError):  # from another version of the class
                     object.__setattr__(error, name, self._field(cls, name).decode(value))
         object.__setattr__(error, "args", (raised.text,))
-        with suppress(DecodeError, TypeError):
-            object.__setattr__(error, "args", tuple(self._any.decode(raised.args)))
+        if raised.args:
+            with self._warn_if_unreadable(cls, "args"), suppress(TypeError):
+                object.__setattr__(error, "args", tuple(self._any.decode(raised.args)))
         return error
+
+    @contextmanager
+    def _warn_if_unreadable(self, cls: type, name: str) -> Generator[None]:
+        """Turn a `DecodeError` into a warning. Another error would bypass the caller's ``except`` during a deploy."""
+        try:
+            yield
+        except DecodeError as problem:
+            text = f"{cls.__name__} has arrived without its '{escaped(name)}', so annotate that in its class: {problem}"
+            self._codec.warn_once((cls, "attribute"), text)
+
+    def _register_parameters(self, cls: type) -> None:
+        """Register the types that the constructors of an error name, so that each process with the class knows them."""
+        if cls in self._registered:
+            return
+        self._registered.add(cls)
+        for owner in cls.__mro__:
+            if inspect.isfunction(init := vars(owner).get("__init__")):
+                for name in signature_of(init).parameters:
+                    with suppress(UnsupportedTypeError):
+                        self._codec.codec.registry.register(resolved_annotation(init, name), declares=False)
 
     def _class_named(self, name: str) -> type[ApplicationError] | None:
         if name not in self._classes:

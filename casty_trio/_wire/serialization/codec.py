@@ -10,6 +10,7 @@ import math
 import re
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from functools import partial
 from types import CoroutineType
 from typing import Any, Final
 
@@ -99,6 +100,7 @@ class Codec:
     Attributes:
         memory_limit: checks ``max_decoded``.
         registry: the registered types.
+        changeable_parts: counts the encoded values in fields of any type whose decoding runs code of the program.
 
     Examples:
         >>> codec = Codec()
@@ -120,6 +122,7 @@ class Codec:
         self._hooks = CattrsHooks(own, self._inspector, self)
         self._containers = ContainerSearch(self._inspector)
         self.registry: TypeRegistry = TypeRegistry(self._inspector, self._prepare)
+        self.changeable_parts: int = 0
         self._has_converter = converter is not None
         self._admits: Callable[[type], bool] = self.registry.is_registered  # in the fields of any type, during `encode`
         self._may_lose_class = False  # whether the running `encode` has met an untagged class that has subclasses
@@ -179,13 +182,16 @@ class Codec:
         """Return a hash of the names and types of all fields in some types. It is the same in every process."""
         return fingerprint(self._inspector, types)
 
-    def encode(self, message: object, write_ref: RefWriter, *, stored: bool = False) -> tuple[str, bytes]:
+    def encode(
+        self, message: object, write_ref: RefWriter, *, stored: bool = False, declared: bool = False
+    ) -> tuple[str, bytes]:
         """Return the wire name and the body of a message. An unknown class is registered first.
 
         Parameters:
             message: the message. If it is an `EncodedMessage`, only its refs are encoded again.
             write_ref: encodes the refs in it.
-            stored: whether a restarted program must know all classes in it.
+            stored: whether a restarted program must know all classes in it, and `memory_limit` does not apply.
+            declared: like ``stored``, but the limit applies.
 
         Raises:
             EncodeError: a value in it cannot be encoded, and the error names its field; or it is too deep.
@@ -199,7 +205,7 @@ class Codec:
             if isinstance(message, _ENVELOPES):
                 return self._encode_envelope(message, write_ref)
             if (builtin := as_builtin(message)) is not message:
-                return self.encode(builtin, write_ref, stored=stored)
+                return self.encode(builtin, write_ref, stored=stored, declared=declared)
             entry = self.registry.register_undeclared(type(message))
         # Other types limit the depth of their values themselves, so their messages skip this walk.
         if not entry.is_bounded:
@@ -209,7 +215,7 @@ class Codec:
             if entry.is_bounded and not entry.untagged and not entry.has_containers:
                 body = entry.encode(message)
             else:
-                body = self._encode_checked(message, entry, stored)
+                body = self._encode_checked(message, entry, stored or declared)
         except UnsupportedTypeError:
             raise
         except Exception as problem:  # methods and hooks of the program may raise anything
@@ -331,6 +337,7 @@ class Codec:
         if entry is None:
             entry = self.registry.register_undeclared(cls)
         self._note_untagged(entry)
+        self.changeable_parts += entry.runs_program_code
         return entry.name, entry.write(value)
 
     def read_tagged(self, name: str, body: msgspec.Raw) -> Any:
@@ -378,7 +385,7 @@ class Codec:
         """Encode a message, and check that no object of a subclass would arrive as one of its base class."""
         before = self._admits, self._may_lose_class
         if stored:
-            self._admits = self.registry.is_declared
+            self._admits = partial(self.registry.is_known_with, entry.cls)
         elif entry.cls is dict:
             # A typed dict is a plain dict at run time. So only its values can show which classes it contains.
             self._admits = self.registry.is_sendable
@@ -446,8 +453,9 @@ class Codec:
         # The classes that hold the program's values, such as a `Topic` or the result of a step, belong to no submodule.
         is_own = cls.__module__.startswith("casty_trio.") and TypeKind.OPEN not in kinds
         has_containers = not is_own and self._containers.is_needed(annotation)
+        runs_code = self._inspector.runs_program_code(annotation)
         return RegisteredType(
-            cls, wire_name(cls), write, encode_value, decode, untagged, is_bounded, may_use_hooks, has_containers
+            cls, wire_name(cls), write, encode_value, decode, untagged, is_bounded, may_use_hooks, has_containers, runs_code
         )
 
 

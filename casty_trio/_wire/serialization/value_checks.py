@@ -9,8 +9,10 @@ import copyreg
 import dataclasses
 import datetime
 import enum
+import inspect
 from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import cached_property, lru_cache
+from itertools import chain
 from types import NoneType
 from typing import Any, Final, TypeAlias
 
@@ -120,6 +122,31 @@ def all_parts(value: object) -> list[Any]:
         level = [part for whole in level if class_of(whole) in getters for part in getters[class_of(whole)](whole)]
         found += level
     return found
+
+
+def set_missing_defaults(decoded: object) -> None:
+    """Set each field that a dataclass in a decoded value only inherits from its class.
+
+    msgspec leaves the default of a missing field on the class, and would not encode that field either.
+    """
+    level = [decoded]
+    seen = set[int]()  # ``__post_init__`` may have linked the objects in a cycle
+    while level:
+        classes = {cls: getter for cls in set(map(class_of, level)) if (getter := _parts_getter(cls)) is not None}
+        wholes = {id(each): each for each in level if type(each) in classes and id(each) not in seen}
+        seen.update(wholes)
+        level = list[Any]()
+        for cls, getter in classes.items():
+            objects = [each for each in wholes.values() if type(each) is cls]
+            if not hasattr(cls, "__dataclass_fields__") or is_model(cls):
+                level += chain.from_iterable(map(getter, objects))
+                continue
+            for field in dataclasses.fields(cls):
+                name = field.name
+                level += [getattr(each, name, None) for each in objects]
+                if cls.__dictoffset__ and inspect.getattr_static(cls, name, ...) is field.default:
+                    for each in objects:
+                        vars(each).setdefault(name, field.default)
 
 
 def named_parts(value: object) -> dict[str, Any]:

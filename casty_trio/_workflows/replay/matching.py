@@ -136,7 +136,7 @@ class Arguments(NamedTuple):
         upcast = {name for name, count in self.method.upcaster_counts.items() if count > stored.upcasters.get(name, 0)}
 
         def plain(name: str, value: object) -> object:
-            return _without(msgspec.msgpack.decode(codecs[name].encode(value)), set() if name in upcast else added)
+            return _without(decode_plain(codecs[name].encode(value)), set() if name in upcast else added)
 
         return bool(added) and all(plain(name, earlier[name]) == plain(name, values[name]) for name in values)
 

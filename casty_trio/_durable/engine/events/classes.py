@@ -36,7 +36,7 @@ class EventClasses:
     """
 
     def __init__(self, codec: StateCodec, types: tuple[type, ...]) -> None:
-        codec.codec.register(*types)
+        codec.codec.registry.register(types, declares=False)
         # By wire name. A subclass is registered when the first event of it arrives, because other subclasses may have fields
         # that cannot be encoded.
         self._subclasses: dict[str, type] = {
@@ -53,7 +53,7 @@ class EventClasses:
         cls = self._codec.registry.class_named(name)
         if cls is None and name in self._subclasses:
             cls = self._subclasses[name]
-            self._codec.register(cls)
+            self._codec.registry.register_undeclared(cls)
         return None if cls is None else issubclass(cls, self._types)
 
     def decode(self, stored: bytes, log: ThrottledLogger) -> list[Any]:

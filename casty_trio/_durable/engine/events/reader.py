@@ -67,6 +67,7 @@ class EventReader(AsyncIterator[PersistedEvent[T]]):
         follow: bool,
         log: ThrottledLogger,
     ) -> None:
+        codec.codec.register(*types)  # a restarted program starts its projections again
         self._classes = EventClasses(codec, types)
         self._calls = calls
         self._tag = tag

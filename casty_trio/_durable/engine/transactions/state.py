@@ -8,11 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
+from copy import deepcopy
 from typing import Any, Final
 
 import msgspec
 
 from casty_trio._actors.behaviors.behavior import Durable
+from casty_trio._base.failures import describe_error
 from casty_trio._durable.engine.transactions.outcome import Outcome
 from casty_trio._durable.engine.transactions.snapshots import encode_snapshot, is_outdated, origin_of
 from casty_trio._stores.records import UNCHANGED
@@ -21,7 +23,8 @@ from casty_trio._wire.serialization.stored.state_codec import StateCodec
 from casty_trio._wire.serialization.stored.unknown_fields import UnknownFields, find_unknown_fields
 from casty_trio._wire.serialization.types.encoding_errors import name_of
 from casty_trio._wire.serialization.types.pydantic_models import generic_origin
-from casty_trio._wire.serialization.types.type_inspection import is_data, runtime_class
+from casty_trio._wire.serialization.types.type_inspection import class_of, is_data, runtime_class
+from casty_trio._wire.serialization.value_checks import set_missing_defaults
 from casty_trio.errors import DecodeError, EncodeError, UsageError
 
 KEPT_EVENTS: Final = 64 * 1024
@@ -100,6 +103,8 @@ class DurableState:
         self.value = self._create(stored)
         if self.is_event_sourced:
             return
+        if stored is not None:
+            set_missing_defaults(self.value)
         # This release may encode the same state in another way, for example with a new field. That is no change.
         encoded = None if stored is None else self._codec.try_encode(self.value)
         if stored is not None and encoded != stored:
@@ -112,9 +117,18 @@ class DurableState:
         """Decode a state, or create the initial one."""
         if stored is None:
             state = self._behavior.new_state()
+            if is_data(type(state)):
+                self._codec.check_state_types(class_of(state))
             if self.is_event_sourced:  # `load` copies the others
                 with suppress(EncodeError):  # only its events have to be stored
                     return self._codec.encode_with_copy(state)[1]
+                try:
+                    return deepcopy(state)  # `on_event` may change it
+                except TypeError as error:
+                    raise UsageError(
+                        f"{self._path}: initial_state cannot be copied, so keep locks and connections outside of it: "
+                        f"{describe_error(error)}"
+                    ) from error
             return state
         state = self._codec.decode(stored, self._behavior.movable_type())
         if not self._is_accepted(state):

@@ -57,7 +57,7 @@ async def encode_arguments(entity_type: EntityType, entity_id: str, query: Argum
     try:
         method = entity_type.method(query.method)
         values = method.convert_json(query.given())
-        return EncodedArguments(method.encode_arguments(values), request_fingerprint(values))
+        return EncodedArguments(method.encode_awaited_arguments(values), request_fingerprint(values))
     except InvalidCallError as error:
         return Refused(str(error))
 

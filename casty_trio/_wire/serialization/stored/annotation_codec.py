@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import lru_cache
 from itertools import count
 from typing import Any, Final
@@ -42,11 +43,14 @@ class AnnotationCodec:
         field: the name of the value, for errors.
         annotation: the type of the value.
 
+    Attributes:
+        is_stored: whether the check of `encode` lets `Any` admit only classes that a restarted program knows.
+
     Raises:
         UnsupportedTypeError: values of this type cannot be sent.
     """
 
-    __slots__ = ("_codec", "_field", "_holder", "_name", "_prefix", "annotation")
+    __slots__ = ("_codec", "_field", "_holder", "_may_change", "_name", "_prefix", "annotation", "is_stored")
 
     def __init__(self, codec: StateCodec, module: str, owner: str, field: str, annotation: Any) -> None:
         self.annotation: Any = annotation
@@ -56,9 +60,12 @@ class AnnotationCodec:
             self._holder = _holder_class(module, owner, field, annotation, str(annotation))
         except TypeError:  # the metadata in an `Annotated` need not be hashable
             self._holder = _holder_class.__wrapped__(module, owner, field, annotation, "")
+        annotation = codec.codec.inspector.reach(self._holder)[0].parts[0]  # in a field, it may be a `SubclassOf`
         self._name = wire_name(self._holder)
         self._prefix = encode({field: None})[:-1]
         codec.codec.register(self._holder)
+        self._may_change = codec.codec.inspector.runs_program_code(annotation)
+        self.is_stored: bool = True
 
     def encode(self, value: object, *, check: bool = False) -> bytes:
         """Encode a value. With ``check``, it is also checked that it fits the annotation, and comes back the same.
@@ -68,7 +75,9 @@ class AnnotationCodec:
         """
         codec = self._codec
         held = self._holder(value)
-        encoded = codec.codec.encode(held, codec.write_lasting_ref)[1][len(self._prefix) :]
+        encoded = codec.codec.encode(held, codec.write_lasting_ref, declared=check and self.is_stored)[1][
+            len(self._prefix) :
+        ]
         if check:
             try:
                 copy = self._holder(self.decode(encoded))
@@ -87,6 +96,20 @@ class AnnotationCodec:
         except (DecodeError, EncodeError):  # the code that uses the value reports this error
             return ""
         return describe_unknown_field(self._codec, self._name, self._prefix + encoded)
+
+    def encode_unchanged(self, value: object) -> bytes:
+        """Encode a value whose receiver checks its type. It is compared with a copy only if decoding could change it.
+
+        Raises:
+            EncodeError: the value cannot be encoded, or would arrive changed.
+        """
+        codec = self._codec.codec
+        before = codec.changeable_parts
+        encoded = self.encode(value)
+        if self._may_change or codec.changeable_parts != before:
+            with suppress(DecodeError):  # the receiver reports it
+                codec.check_copy(self._holder(value), self._name, self._holder(self.decode(encoded, stored=True)))
+        return encoded
 
     def decode(self, encoded: bytes, *, stored: bool = False, limit: MemoryLimit | None = None) -> Any:
         """Decode a value.

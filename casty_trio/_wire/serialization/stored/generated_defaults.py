@@ -13,6 +13,7 @@ from typing import Any, cast
 import attrs
 import msgspec
 
+from casty_trio._wire.serialization.stored.plain_values import decode_plain
 from casty_trio._wire.serialization.types.field_defaults import defaults_of
 from casty_trio._wire.serialization.types.pydantic_models import is_model
 
@@ -47,7 +48,7 @@ def generated_values(state: object, second: object, stored: bytes | None = None)
         second: another state that was created or decoded in the same way as ``state``.
         stored: the encoding from which both were decoded; None for initial states. Its fields are not generated again.
     """
-    stored_names = set[object]() if stored is None else set(_names_in(msgspec.msgpack.decode(stored)))
+    stored_names = set[object]() if stored is None else set(_names_in(decode_plain(stored)))
     return list(_generated(state, second, stored_names))
 
 

@@ -24,9 +24,10 @@ from casty_trio._wire.serialization.protocol_messages import MALFORMED
 from casty_trio._wire.serialization.refs import RefReader
 from casty_trio._wire.serialization.stored.plain_values import decode_plain, encode_plain
 from casty_trio._wire.serialization.types.encoding_errors import container_advice, name_of
+from casty_trio._wire.serialization.types.field_defaults import refuse_shared_containers
 from casty_trio._wire.serialization.types.immutable_collections import as_builtin
 from casty_trio._wire.serialization.types.message_types import union_members
-from casty_trio._wire.serialization.types.type_inspection import class_of, runtime_class
+from casty_trio._wire.serialization.types.type_inspection import TypeKind, class_of, runtime_class
 from casty_trio._wire.serialization.types.type_names import Upcaster, named_class, upcasters_of, wire_name
 from casty_trio.errors import CastyError, DecodeError, EncodeError, MessageTooLargeError, StateVersionError
 
@@ -105,6 +106,8 @@ class StateCodec:
     ) -> None:
         self.codec: Codec = codec
         self._declared: dict[tuple[Any, ...], bool] = {}  # the arguments of `declare`, and whether the types are complete
+        self._for_readers: dict[type, bool] = {}  # the same for `register_for_readers`
+        self._checked_states: set[tuple[Any, ...]] = set()
         self._fingerprints: dict[tuple[Any, ...], bytes] = {}
         self._foreign = foreign
         self._warn = warn
@@ -117,8 +120,27 @@ class StateCodec:
         is_repeated = types in self._declared
         if not self._declared.get(types):
             self._declared[types] = self.codec.register(*types)
-        if is_repeated:
-            return
+        if not is_repeated:
+            self._warn_of_nested_upcasters(types)
+
+    def register_for_readers(self, cls: type) -> None:
+        """Allow whole values of a class that their readers name, such as events. Fields of any type do not admit it."""
+        is_repeated = cls in self._for_readers
+        if not self._for_readers.get(cls):
+            self._for_readers[cls] = self.codec.registry.register([cls], declares=False)
+        if not is_repeated:
+            self._warn_of_nested_upcasters((cls,))
+
+    def check_state_types(self, *types: Any) -> None:
+        """Raise an `UnsupportedTypeError` if all states would share a container of a class. Repeated calls cost little."""
+        if types not in self._checked_states:
+            for each in types:
+                for info in self.codec.inspector.reach(each):
+                    if info.kind is TypeKind.DATA:
+                        refuse_shared_containers(info.cls)
+            self._checked_states.add(types)
+
+    def _warn_of_nested_upcasters(self, types: tuple[Any, ...]) -> None:
         for cls, stored in self.codec.registry.nested_classes(types).items():
             if isinstance(cls, type) and upcasters_of(cls):
                 self.warn_once(
@@ -208,7 +230,7 @@ class StateCodec:
         return with_context(context, message) if len(context) else message
 
     def _encode_body(self, value: object) -> tuple[str, bytes]:
-        if not self._foreign:
+        if not self._foreign and type(value) not in self._for_readers:
             self.check_declared(value)
         return self.codec.encode(value, self.write_lasting_ref, stored=not self._foreign)
 

@@ -10,7 +10,10 @@ from typing import Any, Final, NamedTuple
 import attrs
 import msgspec
 
+from casty_trio._wire.serialization.types.encoding_errors import name_of
+from casty_trio._wire.serialization.types.message_types import own_annotations
 from casty_trio._wire.serialization.types.pydantic_models import is_model
+from casty_trio.errors import UnsupportedTypeError
 
 NO_DEFAULT: Final = object()
 
@@ -62,6 +65,18 @@ def defaults_of(cls: Any) -> Mapping[str, FieldDefault]:
         optional = [each for each in attrs.fields(cls) if each.default is not attrs.NOTHING]
         return {each.name: FieldDefault(each.default, _factory_in(each.default), each.eq) for each in optional}
     return {name: FieldDefault(each) for name, each in getattr(cls, "_field_defaults", {}).items()}
+
+
+def refuse_shared_containers(cls: type) -> None:
+    """Raise an `UnsupportedTypeError` for ``items = []`` in a class, which looks like a field with a default."""
+    allowed = {"_field_defaults", "model_config"}.union(*map(own_annotations, cls.__mro__))
+    for owner in cls.__mro__:
+        for name, value in vars(owner).items():
+            if type(value) in (list, dict, set) and not value and name not in allowed and not name.startswith("__"):
+                raise UnsupportedTypeError(
+                    f"{name_of(cls, name)} has no annotation, so all states would share it, and it would not be stored: "
+                    "annotate it and give it a default_factory, or annotate it as a ClassVar"
+                )
 
 
 def _factory_in(default: object) -> Callable[[], object] | None:

@@ -15,7 +15,7 @@ import sys
 import typing
 from collections.abc import Callable, Iterable, Iterator
 from functools import lru_cache
-from typing import Any, Final, Literal, Optional, TypeVar, get_args, get_origin
+from typing import Any, Final, Generic, Literal, Optional, TypeVar, get_args, get_origin
 
 import attrs
 import msgspec
@@ -35,7 +35,7 @@ from casty_trio._wire.serialization.types.message_types import (
     union_members,
     union_of,
 )
-from casty_trio._wire.serialization.types.pydantic_models import is_model, model_parts
+from casty_trio._wire.serialization.types.pydantic_models import is_from_pydantic, is_model, model_parts
 from casty_trio._wire.serialization.types.type_names import SCALARS
 from casty_trio._wire.serialization.types.wrapped_types import ValueConversion, wrapper_of
 from casty_trio.errors import UnsupportedTypeError
@@ -45,6 +45,16 @@ class_of: abc.Callable[[object], Any] = type
 
 MAX_CACHED: Final = 2_000
 """Maximum number of entries in each cache of annotations. Programs may create types without end."""
+
+
+T = TypeVar("T")
+
+
+class SubclassOf(Generic[T]):
+    """Replaces an empty base class where it is a part of another type; see `is_empty_base`.
+
+    Values in such a place are tagged with their class. The base itself remains a data class, so its objects can be sent.
+    """
 
 
 class Field(msgspec.Struct, frozen=True):
@@ -104,6 +114,15 @@ def is_open_base(cls: Any) -> bool:
     if not isinstance(cls, type) or is_data(cls) or isinstance(cls, enum.EnumType):
         return False
     return inspect.isabstract(cls) or any(map(is_data, subclasses(cls)))
+
+
+def is_empty_base(cls: Any) -> bool:
+    """Whether a class of the program is a data class without fields, from which other data classes derive."""
+    if not is_data(cls) or not any(map(is_data, subclasses(cls))):
+        return False
+    if cls.__module__.partition(".")[0] == "casty_trio" or is_from_pydantic(cls):
+        return False
+    return not (cls.__pydantic_fields__ if is_model(cls) else fields_of(cls))
 
 
 def fields_of(annotation: Any) -> tuple[Field, ...]:
@@ -339,7 +358,7 @@ class TypeInspector:
             # Literal[1] equals Literal[True], but their strings differ.
             known = self._infos.get((key, str(key)))
             if known is None:
-                known = self._infos[key, str(key)] = self._inspect(key, context)
+                known = self._infos[key, str(key)] = self._with_subclasses(self._inspect(key, context))
         except (NameError, TypeError, AttributeError) as problem:
             if isinstance(problem, UnsupportedTypeError):
                 raise
@@ -387,6 +406,10 @@ class TypeInspector:
         """Whether values of a type can contain refs or times, which may be extensions of MessagePack."""
         return self.holds_refs(annotation) or self.holds_times(annotation)
 
+    def runs_program_code(self, annotation: Any) -> bool:
+        """Whether decoding a type runs code of the program, which may change a value. Parts of any type do not count."""
+        return any(map(_runs_program_code, self.reach(annotation)))
+
     def is_bounded(self, annotation: Any) -> bool:
         """Whether a type limits the depth of its values: no part of it contains itself, or values of any type."""
         return not any(
@@ -426,9 +449,22 @@ class TypeInspector:
         has_containers = any(key.kind in (TypeKind.DATA, TypeKind.DICT) or key.cls is frozenset for key in keys)
         return not has_containers and all(map(self._is_native_alone, keys))
 
+    def _with_subclasses(self, info: TypeInfo) -> TypeInfo:
+        """Let each part of a type that is an empty base class accept its subclasses."""
+
+        def widen(part: Any) -> Any:
+            cls = runtime_class(part)
+            return _filled(SubclassOf, (cls,)) if is_empty_base(cls) and not self._is_custom(cls) else part
+
+        parts = tuple(map(widen, info.parts))
+        if parts == info.parts:
+            return info
+        fields = tuple(msgspec.structs.replace(each, annotation=widen(each.annotation)) for each in info.fields)
+        return msgspec.structs.replace(info, parts=parts, fields=fields)
+
     def _inspect(self, annotation: Any, context: str) -> TypeInfo:
         origin = get_origin(annotation) or annotation
-        if self._is_custom(annotation):
+        if origin is not SubclassOf and self._is_custom(annotation):
             return TypeInfo(TypeKind.CUSTOM, annotation, origin)
         if is_union(annotation):
             return self._union(annotation, context)
@@ -462,6 +498,13 @@ class TypeInspector:
             return infos[0]
         if any(info.kind is TypeKind.OPEN and info.cls is object for info in infos):
             return TypeInfo(TypeKind.OPEN, whole)
+        for member, info in zip(rest, infos, strict=True):
+            if runtime_class(member) in ABSTRACT and info.kind is not TypeKind.CUSTOM:
+                # The class of a value selects its member, and no value has an abstract class.
+                others = [each for each in members if each is not member]
+                taken = set(map(runtime_class, others))
+                concrete = [each for each in union_members(info.annotation) if runtime_class(each) not in taken]
+                return self.info(union_of([*others, *concrete]), context)
         if sum(info.kind is TypeKind.DATA for info in infos) < 2 and msgspec_accepts(whole):
             return TypeInfo(TypeKind.PLAIN_UNION, whole, parts=members)
         _check_distinct(members, context)
@@ -508,6 +551,20 @@ def has_plain_fields(info: TypeInfo) -> bool:
     return not any(field.derived or field.name.startswith("_") for field in info.fields)
 
 
+def _runs_program_code(info: TypeInfo) -> bool:
+    cls = info.cls
+    if info.kind is TypeKind.WRAPPED:
+        return not is_from_pydantic(cls) and hasattr(cls, "__get_pydantic_core_schema__")
+    if info.kind is not TypeKind.DATA:
+        return info.kind is TypeKind.CUSTOM
+    if is_model(cls):  # it is restored without its constructor
+        return False
+    code = getattr(cls.__init__, "__code__", None)
+    has_own_init = code is not None and not code.co_filename.startswith(("<string>", "<attrs"))
+    has_converter = attrs.has(cls) and any(each.converter for each in attrs.fields(cls))
+    return has_own_init or has_converter or hasattr(cls, "__post_init__") or hasattr(cls, "__attrs_post_init__")
+
+
 def _filled(cls: Any, arguments: tuple[Any, ...]) -> Any:
     generic: Any = cls
     return generic[(*arguments, ...) if cls is tuple else arguments]
@@ -523,6 +580,8 @@ def _tuple(annotation: Any) -> TypeInfo:
 
 
 def _of_class(annotation: Any, cls: Any, context: str) -> TypeInfo:
+    if cls is SubclassOf:
+        return TypeInfo(TypeKind.OPEN, annotation, get_args(annotation)[0])
     if cls in SCALARS:
         return TypeInfo(TypeKind.SCALAR, annotation, cls)
     if isinstance(cls, type) and issubclass(cls, ActorContext | System | Behavior):

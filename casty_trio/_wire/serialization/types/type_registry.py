@@ -24,6 +24,7 @@ from casty_trio._wire.serialization.types.type_inspection import (
     TypeKind,
     fields_of,
     is_data,
+    is_empty_base,
     msgspec_accepts,
     parts_with_places,
     subclasses,
@@ -45,6 +46,7 @@ class RegisteredType(msgspec.Struct, frozen=True, eq=False):
         is_bounded: whether the class limits the depth of its values.
         may_use_hooks: whether values may contain parts that the user's hooks encode.
         has_containers: whether values may contain containers that the program has created.
+        runs_program_code: whether decoding runs code of the program, such as ``__post_init__``.
     """
 
     cls: type
@@ -56,6 +58,12 @@ class RegisteredType(msgspec.Struct, frozen=True, eq=False):
     is_bounded: bool
     may_use_hooks: bool
     has_containers: bool
+    runs_program_code: bool
+
+
+def _data_subclasses(base: type) -> Iterable[type]:
+    # The newest class of each name: the first one stays alive if a decorator replaces it or its module is reloaded.
+    return {(wire_name(each), name_of(each)): each for each in subclasses(base) if is_data(each)}.values()
 
 
 class TypeRegistry:
@@ -75,19 +83,24 @@ class TypeRegistry:
         self.by_name: dict[str, RegisteredType] = {}
         self._inspector = inspector
         self._prepare = prepare
-        self._undeclared: set[type] = set()  # classes that were only registered because a value was encoded
+        self._declared: set[type] = set()  # see `is_declared`
+        self._brought_by: dict[type, set[type]] = {}  # the classes that were registered with an undeclared class
 
     @property
     def names(self) -> tuple[str, ...]:
         """The wire names of all registered types, sorted."""
         return tuple(sorted(self.by_name))
 
-    def register(self, types: Iterable[object]) -> bool:
-        """Register types with all classes in them; after an error, none. See `Codec.register` for result and errors."""
+    def register(self, types: Iterable[object], *, declares: bool = True) -> bool:
+        """Register types with all classes in them; after an error, none. See `Codec.register` for result and errors.
+
+        ``declares`` is false for types that the program names only while it handles a value; see `is_declared`.
+        """
         fresh: dict[type, Any] = {}
         is_complete = True
         for annotation in types:
-            is_complete = self._gather(annotation, fresh) and is_complete
+            found = self._declared if declares else self._brought_by.setdefault(self._inspector.info(annotation).cls, set())
+            is_complete = self._gather(annotation, fresh, found) and is_complete
         if not fresh:
             return is_complete
         self._check_names(fresh)
@@ -107,17 +120,11 @@ class TypeRegistry:
         self.by_name.update({entry.name: entry for entry in entries})
         return is_complete
 
-    def register_undeclared(self, cls: type) -> RegisteredType:
-        """Register the class of a value that is being encoded, although no annotation has named the class."""
-        entry = self._register_class(cls)
-        self._undeclared.add(cls)
-        return entry
-
     def register_named(self, name: str) -> RegisteredType:
         """Register the class that `message` has given a wire name, or raise an `UnknownTypeNameError`."""
         cls = named_class(name)
         if cls is not None:
-            return self._register_class(cls)
+            return self.register_undeclared(cls)
         raise UnknownTypeNameError(
             f"no type is registered here under the wire name '{escaped(name)}': if both programs define this class, move it "
             "to one module that both import; if you have moved or renamed it, give it this name with @message; otherwise "
@@ -150,7 +157,11 @@ class TypeRegistry:
 
         A class that was only registered because one of its values was encoded does not count.
         """
-        return ActorRef in cls.__mro__ or (cls in self.by_class and cls not in self._undeclared) or self.is_sent_as_str(cls)
+        return ActorRef in cls.__mro__ or (cls in self.by_class and cls in self._declared) or self.is_sent_as_str(cls)
+
+    def is_known_with(self, outer: type, cls: type) -> bool:
+        """Whether a restarted program that has registered the class ``outer`` can decode ``cls``."""
+        return self.is_declared(cls) or cls in self._brought_by.get(outer, ())
 
     def is_sent_as_str(self, cls: type) -> bool:
         """Whether a class derives from `str`, and has no encoding of its own, as an enum or a class with hooks has."""
@@ -165,13 +176,13 @@ class TypeRegistry:
             return cls in self.by_class or self._inspector.info(cls).kind is not TypeKind.OPEN
         return False
 
-    def _register_class(self, cls: type) -> RegisteredType:
-        """Register a class at its first use, and return its entry."""
+    def register_undeclared(self, cls: type) -> RegisteredType:
+        """Register a class at its first use, although no annotation has named it, and return its entry."""
         if ActorRef in cls.__mro__:
             return self.by_class[ActorRef]
         if self.is_sent_as_str(cls):
             return self.by_class[str]
-        self.register([cls])
+        self.register([cls], declares=named_class(wire_name(cls)) is cls)
         entry = self.by_class.get(cls)
         if entry is None:  # `object`, or a base class without fields
             raise UnsupportedTypeError(
@@ -179,8 +190,8 @@ class TypeRegistry:
             )
         return entry
 
-    def _gather(self, annotation: Any, fresh: dict[type, Any]) -> bool:
-        """Add the unregistered classes in a type to ``fresh``, with their annotations.
+    def _gather(self, annotation: Any, fresh: dict[type, Any], found: set[type]) -> bool:
+        """Add the unregistered classes in a type to ``fresh``, with their annotations, and all classes to ``found``.
 
         Returns False if the type contains a base class that may get further subclasses.
         """
@@ -193,7 +204,7 @@ class TypeRegistry:
                 continue
             seen[id(info)] = info
             cls = info.cls
-            self._undeclared.discard(cls)
+            found.add(cls)
             is_class = isinstance(cls, type) and cls is not object and info.kind is not TypeKind.OPEN
             if is_class and cls not in self.by_class and cls not in fresh:
                 fresh[cls] = cls if info.kind is not TypeKind.CUSTOM else info.annotation
@@ -209,11 +220,15 @@ class TypeRegistry:
         """
         if info.kind is TypeKind.REF:
             yield from (handled for handled in get_args(info.annotation) if not isinstance(handled, TypeVar))
+        elif info.kind is not TypeKind.CUSTOM and is_empty_base(info.cls):
+            for each in (info.cls, *_data_subclasses(info.cls)):
+                with suppress(UnsupportedTypeError):  # the program may never send this subclass
+                    self._inspector.reach(each)
+                    yield each
         elif info.kind is TypeKind.DATA and not is_from_pydantic(generic_origin(info.cls)):
             yield from {generic_origin(info.cls)} - {info.cls}  # ``Page(items=[1])`` is no object of ``Page[int]``
         elif info.kind is TypeKind.OPEN and info.cls is not object and not is_from_pydantic(info.cls):
-            # The newest class of each name: the first one stays alive if a decorator replaces it or its module is reloaded.
-            yield from {(wire_name(each), name_of(each)): each for each in subclasses(info.cls) if is_data(each)}.values()
+            yield from _data_subclasses(info.cls)
         elif info.kind is TypeKind.WRAPPED and info.cls in (Path, PurePath):
             yield type(info.cls())  # such as `PosixPath`, for the values of a typed dict
         elif info.kind is TypeKind.CUSTOM:

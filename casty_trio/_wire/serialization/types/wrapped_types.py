@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ipaddress
 from collections.abc import Callable
+from datetime import datetime
 from functools import partial
 from importlib import import_module
 from pathlib import PurePath
@@ -53,6 +54,10 @@ def _pydantic_wrapper(cls: Any, annotation: Any) -> ValueConversion | None:
     if {pydantic.SecretStr, pydantic.SecretBytes, pydantic.Secret}.intersection(cls.__mro__):
         return _secret_wrapper(cls, _secret_type(annotation, cls))
     adapter = pydantic.TypeAdapter(annotation)
+    if is_from_pydantic(cls) and adapter.core_schema["type"] == "datetime":  # JSON would keep only the offset of a zone
+        return ValueConversion(
+            datetime, partial(adapter.dump_python, warnings=False), _without_value_in_errors(cls, adapter.validate_python)
+        )
     return ValueConversion(
         str if is_from_pydantic(cls) and int not in cls.__mro__ else Any,
         _without_value_in_errors(
