@@ -202,7 +202,7 @@ class StateCommit(msgspec.Struct, frozen=True):
         claim: right to write.
         revision: revision after this commit. It is the previous one if neither state nor events change, and always 1 for
             shared data.
-        number: random number of the commit. The row of the actor keeps it, see `StoredState.last_commit`.
+        number: number of the commit, random for an actor. The row keeps it, see `StoredState.last_commit`.
         state: new encoded state; None deletes the state, unless ``state_revision`` is -1.
         state_revision: revision to which ``state`` belongs; -1 if the commit leaves the stored state as it is.
         events: new events. The last one has the number ``revision``, and the others precede it without a gap.
@@ -218,7 +218,7 @@ class StateCommit(msgspec.Struct, frozen=True):
         started: ids of entities that `StateStore.running` returns from now on; only in commits of a shard, with revision 0.
         stopped: ids of entities that it does not return any more.
         last_commit: the `StoredState.last_commit` that the owner knows. The row has another one if the database has lost
-            commits. -1 accepts any: for shared data and the ids of a shard.
+            commits. -1 accepts any.
         cancels_timers: whether all timers of the actor are deleted before ``messages`` are added.
         erases_until: if it is not 0, the commit first erases the past of the actor. It deletes the events with their tags,
             the timers, the messages that are set aside, and the other messages up to this position. Earlier replies stay,

@@ -13,10 +13,10 @@ ROOT = Path(__file__).parents[2]
 
 
 def test_every_guarantee_has_a_mutant() -> None:
-    """L1 to L14, L16 to L20, W3, W5 to W11, C5, C6, C8 to C13, S1 to S5, S8, S9, D1, D3 to D16, V2, V3, V5, V6 and P2."""
+    """L1 to L14, L16 to L20, W3, W5 to W11, C5, C6, C8 to C13, S1 to S5, S8, S9, D1, D3 to D16, V2 to V6 and P2."""
     local = {f"L{number}" for number in (*range(1, 15), 16, 17, 18, 19, 20)}
     distributed = {"W3", "W5", "W6", "W7", "W8", "C5", "C6", "C8", "S1", "S2", "S3", "S4", "S5", "S8", "V2", "V3"}
-    distributed |= {"C9", "C10", "C11", "C12", "C13", "V5", "V6"}
+    distributed |= {"C9", "C10", "C11", "C12", "C13", "V4", "V5", "V6"}
     distributed |= {"W9", "W10", "S9", "S10", "D3", "D4", "D5", "D6", "D7", "D8", "D9", "D10", "D11", "D12", "D13", "P2"}
     distributed |= {"W11", "W12", "D1", "D14", "D15", "D16"}
     distributed |= {"E1", "E2", "E3", "E4", "E5", "E6", "E7", "E8", "E9"}

@@ -67,6 +67,7 @@ class StoreContact:
         request_table: called when the table should be read soon. `StoreMembership` sets it.
         explain_wait: returns why this node has not joined a cluster. `StoreMembership` sets it.
         read_at: when the last read started that has found the row of this node.
+        previous_read_at: the same for the previous memberships of this node.
         pending: the last decision against unreachable members, while it is valid.
         downed: the members that were declared down, until their rows are deleted.
         surveys: the nodes that have recently asked this node for its cluster, or reported theirs.
@@ -80,6 +81,7 @@ class StoreContact:
         self.request_table: Callable[[], None] = lambda: None
         self.explain_wait: Callable[[], str] = str
         self.read_at: float = -math.inf
+        self.previous_read_at: float = -math.inf
         self.pending: PendingDecision | None = None
         self.downed: set[int] = set()
         self.surveys: dict[Address, LastSurvey] = {}
@@ -94,6 +96,7 @@ class StoreContact:
 
     def start(self) -> None:
         """Clear the state of the previous membership, because this node starts to look for a cluster."""
+        self.previous_read_at = max(self.previous_read_at, self.read_at)
         self.read_at = -math.inf
         self.pending = None
         self.downed = set()

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Collection
 from functools import partial
 from itertools import filterfalse
+from typing import NamedTuple
 
 import anyio
-from msgspec.structs import replace
 
 from casty_trio._base.logs import PrefixedLog
 from casty_trio._base.refs.entity import EntityStore, ShardClaim
@@ -25,10 +25,19 @@ def _storable_ids(ids: Collection[str], shard_type: str, log: PrefixedLog) -> li
     return list(filter(is_storable, ids))
 
 
+class _Ownership(NamedTuple):
+    """The claim of a shard, the claim of its row, and the number of the row's last commit. These numbers count up."""
+
+    claim: ShardClaim
+    row: StateClaim
+    last_commit: int
+
+
 class DurableEntityStore(EntityStore):
     """Keeps the ids of one type's remembered entities, so that they survive a restart of the whole cluster.
 
-    The owner of a shard claims them in the same way as the state of an actor.
+    The owner of a shard claims them in the same way as the state of an actor. If the store has lost commits, `update`
+    raises `StaleOwnerError`, so the owner claims the shard again, and writes all its ids.
 
     Parameters:
         log: log of the system.
@@ -44,7 +53,7 @@ class DurableEntityStore(EntityStore):
         self._shard_type = shard_type
         self._kind = f"{shard_type}/running"  # a type's name has no slash, so the kind differs from that of its entities
         self._num_shards = num_shards
-        self._owned: dict[int, tuple[ShardClaim, StateClaim]] = {}
+        self._owned: dict[int, _Ownership] = {}
         self._running = BatchedCalls(self._read_running, int)  # one call reads the whole type, so it serves many shards
         self._turn = anyio.Lock()  # one shard commits at a time, so that durable actors do not wait for all shards
 
@@ -58,29 +67,35 @@ class DurableEntityStore(EntityStore):
             partial(checked_list, running, self._kind, shards, self._num_shards, of=list, rows=shards)
         )
 
-    async def _claim(self, claim: ShardClaim, previous: int = 0) -> StateClaim:
+    async def _claim(self, claim: ShardClaim, previous: int = 0) -> _Ownership:
         key = f"{claim.shard}/{self._num_shards}"
         row = StateClaim(self._kind, key, self._calls.new_number(), claim.cluster, claim.token, previous, claim.member)
-        await self._calls.claim(f"shard {claim.shard} of {self._shard_type}", row)
-        self._owned[claim.shard] = claim, row
-        return row
+        stored = await self._calls.claim(f"shard {claim.shard} of {self._shard_type}", row)
+        self._owned[claim.shard] = _Ownership(claim, row, stored.last_commit)
+        return self._owned[claim.shard]
 
     async def update(self, claim: ShardClaim, started: Collection[str], stopped: Collection[str]) -> None:
-        owner, row = self._owned.get(claim.shard, (None, None))
-        if row is None or owner != claim:
-            row = await self._claim(claim)
+        owned = self._owned.get(claim.shard)
+        if owned is None or owned.claim != claim:
+            owned = await self._claim(claim)
         storable = _storable_ids(started, self._shard_type, self._log)
         self.unremembered += len(started) - len(storable)
-        commit = StateCommit(row, 0, started=tuple(storable), stopped=tuple(filter(is_storable, stopped)))
-        accepted = None
-        while accepted is None:
+        changes = partial(StateCommit, started=tuple(storable), stopped=tuple(filter(is_storable, stopped)))
+        confirmed = owned.last_commit
+        while owned.last_commit >= confirmed:
+            commit = changes(owned.row, 0, owned.last_commit + 1, last_commit=owned.last_commit)
             try:
                 async with self._turn:
-                    accepted = await self._calls.attempt_commit([commit])
+                    [is_accepted] = await self._calls.attempt_commit([commit])
             except StoreUnavailableError:
-                commit = replace(commit, claim=await self._claim(claim, commit.claim.number))
-        if not all(accepted):
-            raise StaleOwnerError(f"shard {claim.shard} of {self._shard_type} belongs to a later owner than {claim.token}")
+                owned = await self._claim(claim, owned.row.number)
+                continue
+            if not is_accepted:
+                break
+            self._owned[claim.shard] = owned._replace(last_commit=commit.number)
+            return
+        shard = f"shard {claim.shard} of {self._shard_type}"
+        raise StaleOwnerError(f"{shard} belongs to a later owner than {claim.token}, or the store has lost commits")
 
     def release(self, shard: int) -> None:
         self._owned.pop(shard, None)

@@ -45,7 +45,10 @@ ROOM_INTERVAL: Final = 0.01
 """Seconds between two checks whether a full connection has room again, while a node sends missed changes to a member."""
 
 FORGET_AFTER: Final = 86_400.0
-"""A node that rejoins after this many seconds discards its shared values, so that deleted items do not come back."""
+"""Seconds without contact to another member or the store after which a node discards its shared values when it rejoins.
+
+Otherwise, deleted items could come back.
+"""
 
 STORING: Final = (MemberStatus.UP, MemberStatus.LEAVING)
 """The statuses of members that may write to the store."""
@@ -69,7 +72,9 @@ class Replicator:
         self._replica = replica
         self.part_size: int = min(MAX_PART, cluster.runtime.all_settings.link.max_message // 2)
         self.storage: DataStorage | None = (
-            DataStorage(calls, self._replica, cluster.runtime.log, self._on_loaded, self._on_stored) if calls else None
+            DataStorage(calls, self._replica, cluster.runtime.log, self.start_sharing, self._on_loaded, self._on_stored)
+            if calls
+            else None
         )
         self._has_stored_values = False  # whether this node has the values that were in the store when the cluster started
         self._storing_node = 0  # its uid; 0 if there is none
@@ -84,6 +89,7 @@ class Replicator:
         self.unused: dict[int, float] = {}  # removed members without entries, each with the time when this was noticed
         self._forget_at = self._now()
         self._last_met = self._now()  # when this node was in a cluster with others
+        self._lookup_uid = 0  # the uid of this node when it last looked for stored values
         self._receivers: set[int] = set()  # nodes to which this one is sending what they lack
         self._sender = 0  # the node that is sending what this one lacks
         self._sending_until = -math.inf
@@ -149,8 +155,15 @@ class Replicator:
         if self._replica.author != uid:  # this node has joined again as a new member
             self._replica.author = uid
             self.is_caught_up = False
-            if now - self._last_met > FORGET_AFTER:
+            # A lone node is not cut off while the store lists it: its cluster is the only one, so it misses no removal.
+            if now - max(self._last_met, self._cluster.store.previous_read_at) > FORGET_AFTER:
                 self._replica.clear()
+                self._has_stored_values = False
+            if self.storage is not None:
+                self.storage.load_again()
+        if self.storage is not None and self._cluster.members and not self.is_used and self._lookup_uid != uid:
+            self._lookup_uid = uid
+            self.storage.look_for_values()  # so that the first read of the program finds them
         if not self._cluster.members:
             self.is_caught_up = False  # it may join another cluster next, whose values it does not have
         before = self.others

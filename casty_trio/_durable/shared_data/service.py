@@ -102,6 +102,8 @@ class DataService(DataAccess):
             await self.replicator.storage.close()
 
     def declare(self, name: ValueName) -> None:
+        if self._runtime.thread not in (0, running_thread()):
+            return  # another thread can only read, and must wake no task; nodes share existing values in any case
         self._kinds.declare(name)
         self.replicator.start_sharing()
 
@@ -133,7 +135,7 @@ class DataService(DataAccess):
 
         async def wait() -> None:
             nonlocal changed
-            self._runtime.check_running()
+            self._start_using()
             await changed.wait()
             if self.quorums.is_closed:
                 raise SystemClosedError(f"{self._runtime.name} stops")
@@ -221,8 +223,12 @@ class DataService(DataAccess):
 
     def _check(self, level: Level, timeout: float) -> None:
         check_level(level, timeout)
+        self._start_using()
+
+    def _start_using(self) -> None:
         self._runtime.check_running()
         self._runtime.check_thread()
+        self.replicator.start_sharing()  # `declare` has not, if another thread has named the value
 
     def _on_frame(self, connection: PeerConnection, body: memoryview) -> None:
         """Handle a message of another node, or a request of a client.

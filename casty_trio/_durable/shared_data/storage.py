@@ -8,13 +8,15 @@ Reads and writes of a majority *request* a commit. The store accepts it only if 
 one has merged them. So after the commit, the store and this node have the same values, also if the network is split.
 
 The values are in `ROWS` rows. The hash of a value's name determines its row. One more row contains the versions to
-which all rows belong.
+which all rows belong. An entry that the versions cover, but that is in no row, counts as removed. So the store refuses new
+versions if it has lost an earlier commit, as in a failover. The writer then loads all rows, and writes what they lack.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from typing import Final, TypeAlias
 from zlib import crc32
 
@@ -27,7 +29,7 @@ from casty_trio._base.interfaces.shared_data import Entry, EntryId
 from casty_trio._base.logs import PrefixedLog
 from casty_trio._durable.engine.store_calls import StoreCalls
 from casty_trio._durable.shared_data.crdt_replica import Replica, StatePart, VersionMap, pack, unpack
-from casty_trio._stores.records import StateClaim, StateCommit
+from casty_trio._stores.records import StateClaim, StateCommit, StoredState
 from casty_trio._wire.serialization.stored import state_codec
 from casty_trio.errors import CastyError, DecodeError, StoreUnavailableError, SystemClosedError
 
@@ -59,33 +61,51 @@ class StoredRows:
     def __init__(self, calls: StoreCalls) -> None:
         self._calls = calls
         self._claims: list[StateClaim] = []
+        self._last_commit = 0  # of the row with the versions
+
+    async def exist(self) -> bool:
+        """Whether any node has stored shared values. This claims nothing."""
+        row = await self._calls.retry(lambda: self._calls.store.read(KIND, f"{ROWS:03}"))
+        return row is not None and row.state is not None
 
     async def claim(self) -> list[bytes | None]:
         """Claim all rows, and return their contents."""
+        rows = await self._claim()
+        self._last_commit = rows[ROWS].last_commit
+        return [row.state for row in rows]
+
+    async def _claim(self) -> list[StoredState]:
         number = self._calls.new_number()
         claims = [StateClaim(KIND, f"{row:03}", number) for row in range(ROWS + 1)]
         rows = await self._calls.retry_claims(claims)
         self._claims = claims
-        return [row.state if row is not None else None for row in rows]  # without fencing tokens, no claim is refused
+        return [row or StoredState() for row in rows]  # without fencing tokens, no claim is refused
 
     async def write(self, contents: Mapping[int, bytes | None]) -> bool:
         """Write some rows in one transaction; None deletes the content.
 
-        Returns False if another node has claimed the rows, or if the store has failed. Then call `claim` before the next
-        attempt.
+        Returns False if another node has claimed the rows, or if the store has failed or lost commits. Then call `claim`
+        before the next attempt.
         """
         # Only the claims decide who may write, so the revision stays the same.
+        number = self._last_commit + 1
         commits = [
-            StateCommit(self._claims[row], revision=1, state=content, state_revision=1) for row, content in contents.items()
+            StateCommit(self._claims[row], 1, number, content, 1, last_commit=self._last_commit if row == ROWS else -1)
+            for row, content in contents.items()
         ]
         try:
             accepted = await self._calls.attempt_commit(commits)
         except StoreUnavailableError:
             return False
-        if any(accepted) and not all(accepted):  # an operator has deleted some rows
-            await self.claim()
+        refused = {row for row, is_accepted in zip(contents, accepted, strict=True) if not is_accepted}
+        if ROWS in refused or not any(accepted):
+            return False
+        if ROWS in contents:
+            self._last_commit = number
+        if refused:  # an operator has deleted some rows
+            await self._claim()
             return await self.write(contents)
-        return all(accepted)
+        return True
 
 
 class DataStorage:
@@ -95,6 +115,7 @@ class DataStorage:
         calls: calls the store.
         replica: the values of this node.
         log: log of the system.
+        on_found: called when `look_for_values` has found some.
         on_loaded: called when the stored values have been merged with those of this node.
         on_stored: called for each request after its commit, with the versions in the store.
     """
@@ -104,12 +125,14 @@ class DataStorage:
         calls: StoreCalls,
         replica: Replica,
         log: PrefixedLog,
+        on_found: Callable[[], object],
         on_loaded: Callable[[], object],
         on_stored: Callable[[Request, VersionMap], object],
     ) -> None:
         self._rows = StoredRows(calls)
         self._replica = replica
         self._log = log
+        self._on_found = on_found
         self._on_loaded = on_loaded
         self._on_stored = on_stored
         self._requests: dict[Request, None] = {}
@@ -117,6 +140,8 @@ class DataStorage:
         self._keys: defaultdict[int, set[str]] = defaultdict(set)  # the names of the values in each row
         self._changed: set[int] = set()  # rows
         self._is_storing = self._has_claims = self._is_unreadable = False
+        self._needs_lookup = False
+        self._needs_load = False
         self._wakeup = anyio.Event()
         self._writing = anyio.Lock()
 
@@ -133,6 +158,16 @@ class DataStorage:
     def set_storing(self, is_storing: bool) -> None:
         """Set whether this node is the one that writes the shared values to the store."""
         self._is_storing = is_storing
+        self._wakeup.set()
+
+    def look_for_values(self) -> None:
+        """Check in the background whether the store has shared values. If so, call ``on_found``."""
+        self._needs_lookup = True
+        self._wakeup.set()
+
+    def load_again(self) -> None:
+        """Merge the stored values before the next write, because the store or this node may have lost some."""
+        self._needs_load = True
         self._wakeup.set()
 
     def request_commit(self, request: Request) -> None:
@@ -155,6 +190,11 @@ class DataStorage:
         while True:
             await self._wakeup.wait()
             self._wakeup = anyio.Event()
+            if self._needs_lookup:
+                self._needs_lookup = False
+                with suppress(SystemClosedError):
+                    if await self._rows.exist():
+                        self._on_found()
             if not (self._is_storing or self._requests):
                 continue
             await self._write()
@@ -181,11 +221,11 @@ class DataStorage:
         After a failure, `_has_claims` is False, so the next call claims them again.
         """
         async with self._writing:
-            if not self._has_claims:
+            if self._needs_load or not self._has_claims:
                 await self._load()
             if not (self._has_claims and (self._changed or self._requests)):
                 return
-            changed = sorted(self._changed)
+            changed = sorted(self._changed - {ROWS})
             self._changed = set()
             requests = list(self._requests)  # later requests need a later commit
             versions = dict(self._replica.versions)
@@ -205,6 +245,8 @@ class DataStorage:
 
     async def _load(self) -> None:
         """Claim the rows, and merge the stored values with those of this node."""
+        self._needs_load = False
+        self._has_claims = False
         try:
             stored = await self._rows.claim()
             entries: dict[EntryId, Entry] = {}
@@ -230,6 +272,10 @@ class DataStorage:
             if stored[row] != _encode_entries(row, self._entries(row)):
                 self._changed.add(row)
             await checkpoint()
+        if self._needs_load:  # this node has rejoined meanwhile, and may have discarded the merged values
+            return
+        if versions != self._replica.versions:  # the store may have accepted all rows but this one
+            self._changed.add(ROWS)
         self._has_claims = True
         self._is_unreadable = False
         self._on_loaded()

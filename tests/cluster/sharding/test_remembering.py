@@ -32,6 +32,7 @@ from tests.cluster.membership.simulated_clusters import cluster, run as run_clus
 from tests.cluster.sharding.recorded_entities import Diary, GetActorNumber, Msg, Record
 from tests.cluster.sharding.stores import FaultyStore
 from tests.sim.shop import assert_no_message_lost, make_node
+from tests.stores.standby import stop_replication
 
 pytestmark = pytest.mark.extended
 
@@ -464,3 +465,24 @@ def test_remembered_ids_are_found_with_another_number_of_shards() -> None:
     run_node(body, store, num_shards=7)
     after_restart = run_node(wait, store)
     assert [after_restart.actors(entity_id) for entity_id in IDS] == [0, *[1] * 9]
+
+
+@pytest.mark.parametrize("failing", [0, 1])
+def test_next_change_of_a_shard_restores_the_ids_that_the_store_has_lost(failing: int) -> None:
+    """S6: also if the failover breaks the connection."""
+    store = FaultyStore()
+
+    async def body(system: ClusteredActorSystem, region: Region, _: Diary) -> None:
+        region.tell(ShardEnvelope("kept", Record(0)))
+        await trio.sleep(2.4)  # between two heartbeats, so that the node does not rejoin
+        fail_over = stop_replication(store)
+        region.tell(ShardEnvelope("lost", Record(1)))
+        await trio.sleep(0.05)
+        assert store.remembered_ids() == {"kept", "lost"}
+        fail_over()
+        store.failing = failing
+        region.tell(ShardEnvelope("next", Record(2)))
+        await trio.sleep(2)
+
+    run_node(body, store, num_shards=1)
+    assert store.remembered_ids() == {"kept", "lost", "next"}

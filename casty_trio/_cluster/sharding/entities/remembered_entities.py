@@ -234,7 +234,7 @@ class RememberedEntities:
         try:
             await self._store.update(ids.claim, started, stopped)
         except StaleOwnerError:
-            # All ids, because a later owner in another cluster may have deleted some of them.
+            # All ids, because the store may have lost some, or a later owner in another cluster may have deleted them.
             ids.changes = {**dict.fromkeys(ids.stored, True), **changes, **ids.changes}
             if not may_claim or self._next_call(ids.claim.shard) is not ids:
                 raise
