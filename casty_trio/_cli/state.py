@@ -115,7 +115,7 @@ def _add_copy(kinds: Subcommands) -> None:
     parser.set_defaults(run=copy_state)
     parser.add_argument("source", metavar="FROM", help="path of a SQLite file, or postgresql://user@host/database")
     parser.add_argument("target", metavar="TO", help="a new file, or a database or schema without actors")
-    without = "leave out timers, waiting messages and remembered entities, so that a test system does nothing by itself"
+    without = "leave out timers, waiting messages and remembered entities, so that a test system repeats no work"
     parser.add_argument("--without-messages", action="store_true", help=without)
 
 
@@ -166,15 +166,14 @@ def copy_state(options: argparse.Namespace, env: Env) -> None:
             sys.stderr.write(f"{table}: {copied} of {total} rows\n")
 
     try:
-        members = copy_store(source, target, messages=not options.without_messages, now=env.wall_time(), progress=report)
+        notes = copy_store(source, target, messages=not options.without_messages, now=env.wall_time(), progress=report)
     except KeyboardInterrupt:
         raise SettingsError(f"the copy was interrupted: run the command again to complete {target!r}") from None
     except Exception as error:  # each database has its own exceptions
         reason = error if isinstance(error, CastyError) else describe_error(error)
         raise SettingsError(f"cannot copy {source!r} to {target!r}: {reason}") from error
     sys.stdout.write(f"copied {source!r} to {target!r}\n")
-    if members:
-        sys.stdout.write(f"members of the source: {members}. If they still run, their later changes are not in the copy.\n")
+    sys.stdout.writelines(f"{note}\n" for note in notes)
 
 
 def list_members(options: argparse.Namespace, env: Env) -> None:

@@ -50,6 +50,10 @@ class BulkAccess(ABC):
         """Return the layout of the tables, which may be missing."""
 
     @abstractmethod
+    def has_table(self, name: str) -> bool:
+        """Whether the database has a table with this name, in any schema."""
+
+    @abstractmethod
     def migrate(self) -> None:
         """Create the tables, or migrate them to the latest schema version."""
 
@@ -111,6 +115,9 @@ class SqliteAccess(BulkAccess):
     def layout(self) -> Layout:
         return read_layout(self._database.connection)
 
+    def has_table(self, name: str) -> bool:
+        return bool(self._database.connection.execute("SELECT 1 FROM sqlite_master WHERE name = ?", (name,)).fetchall())
+
     def migrate(self) -> None:
         self._database.create_tables()
 
@@ -153,6 +160,9 @@ class PostgresAccess(BulkAccess):
         from casty_trio._stores.postgres import layout as postgres_layout
 
         return postgres_layout.read_layout(self._connection)
+
+    def has_table(self, name: str) -> bool:
+        return bool(self._driver.execute("SELECT 1 FROM pg_tables WHERE tablename = %s", (name,), prepare=False).fetchall())
 
     def migrate(self) -> None:
         from casty_trio._stores.postgres import layout as postgres_layout

@@ -43,10 +43,23 @@ ACTIVITY: Final = frozenset({"casty_message", "casty_outbox", "casty_running"})
 DORMANT_RUN: Final = {
     "stage": "CASE stage WHEN 'ended' THEN stage ELSE 'sleeping' END",
     "owner": "0",
+    # A run that has started leaves its queue. Otherwise, it would keep its place and its key for ever.
+    "queue": "CASE WHEN place IS NULL THEN queue ELSE '' END",
+    "place": "CASE WHEN place IS NOT NULL THEN 1 END",
     "due": "NULL",
     "unique_value": "NULL",
 }
 """The columns of ``casty_run`` in a copy without `ACTIVITY`. Only a new event wakes such a run."""
+
+FIRST_TIME_NOTE: Final = (
+    "casty_first_time is not copied, because it belongs to your own tables. Copy its rows together with them, or repeated "
+    "calls change these tables again. In PostgreSQL, it is in the schema casty_calls."
+)
+
+ACTIVITY_NOTE: Final = (
+    "timers, messages, the outbox and remembered entities are not copied, and unfinished jobs and workflows do not "
+    "continue. A schedule continues when a program declares or sets it."
+)
 
 COUNTERS: Final = frozenset({"casty_age", "casty_removed"})
 """The tables that may have rows in an empty store."""
@@ -94,8 +107,8 @@ def copied_tables() -> list[Table]:
         ]
 
 
-def copy_store(source: StateStore, target: StateStore, *, messages: bool, now: float, progress: Progress) -> int:
-    """Copy a store, and return the number of members that the source had in the snapshot.
+def copy_store(source: StateStore, target: StateStore, *, messages: bool, now: float, progress: Progress) -> list[str]:
+    """Copy a store, and return notes for the operator about the data that the copy lacks.
 
     Parameters:
         source: a `SqliteStore` or `PostgresStore`. It is only read.
@@ -132,7 +145,12 @@ def copy_store(source: StateStore, target: StateStore, *, messages: bool, now: f
         check_layout(reader.layout(), MIGRATIONS)
         refuse_newer_layout(reader.layout(), LAYOUT)  # the copy would lack the added columns
         reader.start_snapshot()
+        notes: list[str] = [] if messages else [ACTIVITY_NOTE]
         [(members,)] = reader.execute("SELECT count(*) FROM casty_member")
+        if members:
+            notes.append(f"members of the source: {members}. If they still run, their later changes are not in the copy.")
+        if reader.has_table("casty_first_time"):
+            notes.append(FIRST_TIME_NOTE)
         with open_bulk_access(target, read_only=False) as writer:
             refuse_newer_layout(writer.layout(), LAYOUT)
             if writer.layout().number != -LAYOUT:
@@ -141,7 +159,7 @@ def copy_store(source: StateStore, target: StateStore, *, messages: bool, now: f
             names = ["casty_cluster", "casty_member", *(table.name for table in tables)]
             writer.write_alone(names, mark_incomplete)
             writer.write_alone(names, fill)
-    return int(members)
+    return notes
 
 
 def _check_empty(writer: BulkAccess, tables: Iterable[Table]) -> None:

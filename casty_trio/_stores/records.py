@@ -223,7 +223,9 @@ class StateCommit(msgspec.Struct, frozen=True):
         erases_until: if it is not 0, the commit first erases the past of the actor. It deletes the events with their tags,
             the timers, the messages that are set aside, and the other messages up to this position. Earlier replies stay,
             so that their asks are not handled again. Of a long history, the commit may delete only the first 1 000 events:
-            `StateStore.remove_empty` then deletes the others. The state, events and messages of the same commit are kept.
+            `StateStore.remove_empty` then deletes the others. If the store has projections, the commit only hides the
+            events, and that method deletes those that all projections have passed.
+            The state, events and messages of the same commit are kept.
         index: names and values of the fields by which `StateStore.find` finds ``state``. They replace all previous ones,
             unless ``state_revision`` is -1. A name contains no white space, and a value has at most 16 bytes.
     """

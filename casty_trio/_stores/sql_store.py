@@ -11,12 +11,14 @@ from hashlib import blake2b
 from itertools import takewhile
 from typing import Any, ClassVar, Final, LiteralString
 
+import anyio
 import msgspec
 from msgspec.structs import replace
 
 from casty_trio._cluster.membership.member_table import MemberChange, MemberRow, MemberTable
 from casty_trio._stores.age import AGE_COUNTER
 from casty_trio._stores.records import (
+    LAST_POSITION,
     MAX_BLOCKING_FAILURES,
     Deletion,
     DueMessage,
@@ -35,6 +37,7 @@ from casty_trio._stores.state_index import (
     find_unindexed,
 )
 from casty_trio._stores.state_store import MAX_ATTEMPTS, MAX_PAUSE, MessageId, StateStore
+from casty_trio._stores.system_records import PROJECTIONS, Progress, decode_record
 
 MAX_IDS: Final = 10_000
 """The largest number of remembered entities that one statement reads. Durable actors wait meanwhile."""
@@ -164,9 +167,19 @@ RETURNING 1
 """
 
 MAX_ERASED: Final = 1_000
-"""The maximum number of an actor's events that one transaction deletes, because a statement has a time limit.
-``casty_erasure`` has `StoredHistory.deleted` for each actor that has lost events, and ``has_rest`` while some of them are
-still there."""
+"""The maximum number of events or rows of the outbox that one statement deletes, because it has a time limit."""
+
+LOCKED_PAUSE: Final = 0.1
+"""Seconds for which an erasure waits when another node is deleting the same events."""
+
+PROJECTION_ROWS: Final = f"FROM casty_entity WHERE kind = '{PROJECTIONS}' AND state IS NOT NULL"
+
+ERASED_NOW: Final = literal(f"(CASE WHEN EXISTS (SELECT 1 {PROJECTION_ROWS}) THEN 0 ELSE {MAX_ERASED} END)")
+"""The number of an actor's events that its deletion removes in the same transaction. Projections have to pass them first.
+
+``casty_erasure`` has `StoredHistory.deleted` for each actor that has lost events. Its column ``first_left`` is the position
+of the first such event that is still stored, or 0.
+"""
 
 HISTORY: Final = f"""
 SELECT coalesce(e.revision, {REMOVED_REVISION}), coalesce(e.origin, {REMOVED_REVISION}), coalesce(x.revision, 0),
@@ -186,13 +199,21 @@ ORDER BY page.revision
 """Reads a `StoredHistory` in one statement, so that no deletion comes between its parts. It returns one row also if there
 are no events."""
 
-ERASED_EVENTS: Final = "FROM casty_event WHERE kind = %(kind)s AND id = %(id)s AND revision <= %(until)s"
+IS_ERASED: Final = "v.kind = x.kind AND v.id = x.id AND v.revision <= x.revision"
+"""The SQL condition that the erasure ``x`` includes the event ``v``."""
 
-CONTINUE_ERASURE: Final = f"""
-DELETE FROM casty_tag WHERE position IN (SELECT position {ERASED_EVENTS});
-DELETE {ERASED_EVENTS};
-UPDATE casty_erasure SET has_rest = 0 WHERE kind = %(kind)s AND id = %(id)s AND revision <= %(until)s
+# Unlike an UPDATE, this locks the rows in the same order as commits do. If the revision differs, the actor was deleted
+# again, and this statement may not see its latest events.
+ADVANCE_ERASURES: Final = f"""
+INSERT INTO casty_erasure AS stored (kind, id, revision, first_left)
+SELECT kind, id, revision, coalesce((SELECT position FROM casty_event v WHERE {IS_ERASED} ORDER BY v.revision LIMIT 1), 0)
+FROM ({{erasures}}) AS x ORDER BY kind, id
+ON CONFLICT (kind, id) DO UPDATE SET first_left = excluded.first_left
+WHERE stored.revision = excluded.revision AND stored.first_left <> excluded.first_left RETURNING 1
 """
+"""Updates ``first_left`` of some erasures, and returns a row for each one that has changed."""
+
+FIRST_LEFT: Final = "SELECT first_left FROM casty_erasure WHERE first_left > 0 ORDER BY first_left LIMIT 1"
 
 IS_MOVED: Final = "NOT EXISTS (SELECT 1 FROM casty_entity WHERE kind = '' AND id = %(actor)s)"
 
@@ -377,6 +398,19 @@ class SqlStore(StateStore):
         query = "SELECT 1 FROM casty_outbox WHERE channel <> 0 ORDER BY position LIMIT 1"
         return bool(await self._execute(query)) and await self._move(limit)
 
+    async def count_outbox(self) -> dict[str, int]:
+        return dict(await self._execute("SELECT kind, count(*) FROM casty_outbox GROUP BY kind"))
+
+    async def discard_outbox(self, kind: str, entity_id: str | None) -> int:
+        condition, key = ("kind = ?", [kind]) if entity_id is None else ("kind = ? AND id = ?", [kind, entity_id])
+        rows = f"SELECT position FROM casty_outbox WHERE {condition} LIMIT ?"
+        total = 0
+        while found := await self._execute(
+            f"DELETE FROM casty_outbox WHERE position IN ({rows}) RETURNING 1", *key, MAX_ERASED
+        ):
+            total += len(found)
+        return total
+
     @abstractmethod
     async def _move(self, limit: int) -> bool:
         """Turn at most ``limit`` rows of the outbox into stored messages. Returns whether more rows may wait."""
@@ -490,19 +524,43 @@ class SqlStore(StateStore):
         query = "SELECT position, kind, id, revision FROM casty_deletion ORDER BY position DESC LIMIT ?"
         return [Deletion(*row) for row in await self._execute(query, limit)]
 
-    async def _finish_erasures(self) -> None:
-        """Delete the remaining events of deleted actors, in small transactions.
+    async def projections_behind(self, kind: str, entity_id: str) -> list[str]:
+        query = "SELECT position FROM casty_event WHERE kind = ? AND id = ? ORDER BY revision DESC LIMIT 1"
+        rows = await self._execute(query, kind, entity_id)
+        return await self._projections_before(rows[0][0]) if rows else []
 
-        The deletion of an actor removes only its first `MAX_ERASED` events, so that it does not block the database.
-        """
-        step = (
-            "SELECT revision FROM casty_event WHERE kind = ? AND id = ? AND revision < ? ORDER BY revision LIMIT 1 OFFSET ?"
-        )
-        unfinished = "SELECT kind, id, revision FROM casty_erasure WHERE has_rest = 1 ORDER BY kind, id LIMIT 1"
-        while erasures := await self._execute(unfinished):
-            [(kind, entity_id, last)] = erasures
-            [(until,)] = await self._execute(step, kind, entity_id, last, MAX_ERASED - 1) or [(last,)]
-            await self._execute_script(CONTINUE_ERASURE, kind=kind, id=entity_id, until=until)
+    async def projections_delaying_erasure(self, at: float) -> list[str]:
+        rows = await self._execute(f"SELECT position FROM casty_event WHERE position = ({FIRST_LEFT}) AND at <= ?", at)
+        return await self._projections_before(rows[0][0]) if rows else []
+
+    async def _projections_before(self, position: int) -> list[str]:
+        return sorted(name for name, passed in (await self._projection_positions()).items() if passed < position)
+
+    async def _projection_positions(self) -> dict[str, int]:
+        rows = await self._execute(f"SELECT id, revision, last_commit, state, state_revision {PROJECTION_ROWS}")
+        return {name: progress.position for name, *row in rows if (progress := decode_record(StoredState(*row), Progress))}
+
+    async def _erase_passed_events(self) -> None:
+        """Delete the remaining events of deleted actors, as far as all projections have passed them."""
+        if await self._execute(FIRST_LEFT):
+            passed = min((await self._projection_positions()).values(), default=LAST_POSITION)
+            await self._erase_events("first_left > 0 AND first_left <= ? ORDER BY first_left", passed, until=passed)
+
+    async def _erase_events_of(self, kind: str, entity_id: str) -> None:
+        """Delete the remaining events of one deleted actor, without waiting for projections."""
+        await self._erase_events("kind = ? AND id = ? AND first_left <> 0", kind, entity_id, until=LAST_POSITION)
+
+    async def _erase_events(self, selection: LiteralString, *arguments: object, until: int) -> None:
+        """Delete the events of the selected rows of ``casty_erasure`` up to a position, in small transactions."""
+        erasures = literal(f"SELECT kind, id, revision FROM casty_erasure WHERE {selection} LIMIT {MAX_ERASED}")
+        # The `+ 0` keeps the database from reading all events in the order of their positions.
+        events = f"SELECT position FROM ({erasures}) AS x CROSS JOIN casty_event v WHERE {IS_ERASED} AND position + 0 <= ?"
+        while await self._execute(erasures, *arguments):
+            rows = await self._execute(f"{events} LIMIT ?", *arguments, until, MAX_ERASED)
+            deleted = await self.delete_events([position for (position,) in rows])
+            advanced = await self._execute(ADVANCE_ERASURES.format(erasures=erasures), *arguments)
+            if not (deleted or advanced):
+                await anyio.sleep(LOCKED_PAUSE)
 
     async def move(self, actor_id: str, kind: str, entity_id: str, *, force: bool = False) -> bool:
         """Give the state, the events and the timers of an actor that is no entity to an entity, in one transaction.

@@ -294,6 +294,14 @@ class StateStore(MemberStore):
         If `resolve` retries such a message, it is appended to the outbox again.
         """
 
+    @abstractmethod
+    async def count_outbox(self) -> dict[str, int]:
+        """Count the rows of the outbox by the type of their recipient."""
+
+    @abstractmethod
+    async def discard_outbox(self, kind: str, entity_id: str | None) -> int:
+        """Delete the rows of the outbox for one entity or run, or with None for a whole type. Returns their number."""
+
     async def move_outbox(self, limit: int) -> bool:
         """Turn the first committed rows of the outbox into messages as `post` does, and delete them in the same transaction.
 
@@ -472,10 +480,21 @@ class StateStore(MemberStore):
 
         This deletes its state and index, its id in `running`, its events, its timers and all its messages. Its stored
         replies stay. It raises the revision by one, and sets ``state_revision`` to it and ``last_commit`` to 0. The claim
-        ends. If there was nothing, the row and its claim stay as they are.
+        ends. If there was nothing, the row and its claim stay as they are. It does not wait for projections.
 
         If the row was claimed or the id was in `running`, the store adds a `Deletion`. The owner finds it within a second,
         and forgets the state.
+        """
+
+    @abstractmethod
+    async def projections_behind(self, kind: str, entity_id: str) -> list[str]:
+        """Return the names of the projections that have not passed the last stored event of an actor."""
+
+    @abstractmethod
+    async def projections_delaying_erasure(self, at: float) -> list[str]:
+        """Return the names of the projections that have not passed the oldest remaining event of the deleted actors.
+
+        The result is empty if that event is newer than ``at``, in seconds since 1970.
         """
 
     @abstractmethod

@@ -33,6 +33,16 @@ The pause doubles with each attempt, so that competing nodes stop taking the cla
 """
 
 
+class Progress(msgspec.Struct, frozen=True):
+    """The stored progress of a projection: the position of its last handled event, and the tag that it selects.
+
+    With the tag, a process without the projection's code can compute its lag.
+    """
+
+    position: int = 0
+    tag: str | None = None
+
+
 def decode_record(row: StoredState | None, cls: type[T]) -> T | None:
     """Decode the state in a row as a ``cls``; None if the row or its state is missing."""
     return None if row is None or row.state is None else msgspec.msgpack.decode(decode_row(row.state)[2], type=cls)

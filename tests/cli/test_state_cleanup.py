@@ -17,11 +17,14 @@ from casty_trio._cli.commands import main
 from casty_trio._cli.store import state_deletion, state_messages
 from casty_trio._durable.shared_data import storage
 from casty_trio._stores.records import FailedMessage, StateClaim, StateCommit, StoredMessage
+from casty_trio._stores.runs.outbox import stored_command
 from casty_trio._stores.state_store import MAX_ATTEMPTS, StateStore
 from casty_trio._stores.store_urls import parse_store
+from casty_trio._stores.system_records import PROJECTIONS, Progress, update_record
 from casty_trio._wire.serialization.stored.state_codec import encode
 from tests.durable.engine.notes import Do, ask, with_events
 from tests.stores.postgres import new_database
+from tests.stores.runs.rows import start
 
 pytestmark = [pytest.mark.anyio, pytest.mark.extended]
 
@@ -137,9 +140,61 @@ def test_failed_timer_is_listed_with_its_error_and_can_be_retried_now(location: 
 def test_statistics_count_each_type(location: str, capsys: Capture) -> None:
     use(location, fill)
     cart, order = state(capsys, "stats", location)
-    assert cart[:-1] == ["cart", "1", str(len(text("tea"))), "2", "1", "2"]
-    assert order[:-1] == ["order", "0", "0", "1", "1", "0"]
+    assert cart[:-1] == ["cart", "1", str(len(text("tea"))), "2", "1", "2", "0", "0", "0"]
+    assert order[:-1] == ["order", "0", "0", "1", "1", "0", "0", "0", "0"]
     assert order[-1].startswith("0:01:")
+
+
+@pytest.mark.parametrize(("arguments", "left"), [(["job/b"], [["1", "1", "1"]]), (["job", "--all"], [])])
+def test_runs_and_the_outbox_are_counted_and_deleted(
+    location: str, capsys: Capture, arguments: list[str], left: list[list[str]]
+) -> None:
+    use(location, lambda store: store.runs.apply([start("a")]))
+    use(location, lambda store: store.post([stored_command(start(name)) for name in "bc"]))
+    assert [row[6:9] for row in state(capsys, "stats", location)] == [["1", "1", "2"]]
+    assert main(("state", "messages", location)) == 0
+    assert "outbox" in capsys.readouterr().err
+    state(capsys, "delete", location, *arguments)
+    assert [row[6:9] for row in state(capsys, "stats", location)] == left
+
+
+async def move_projection(store: StateStore, name: str, position: int) -> None:
+    await update_record(store, StateClaim(PROJECTIONS, name, 1), Progress, lambda _: Progress(position))
+
+
+async def delete_beside_projections(store: StateStore) -> None:
+    """Let two carts delete their 700 events. One projection has passed all of them, and another one none."""
+    await move_projection(store, "slow", 0)
+    claims = [StateClaim("cart", name, 1) for name in ("ann", "bob")]
+    await store.claim(claims)
+    await store.commit([StateCommit(each, 700, 1, events=(b"old",) * 700, tags=((),) * 700) for each in claims])
+    await store.commit([StateCommit(each, 701, 2, None, 701, erases_until=1) for each in claims])
+    await store.release(claims)
+    await move_projection(store, "fast", await store.last_position())
+
+
+def test_events_are_erased_as_far_as_all_projections_have_passed_them(location: str) -> None:
+    """D14."""
+
+    async def check(store: StateStore) -> None:
+        await delete_beside_projections(store)
+        assert (await store.history("cart", "ann", 0, 10, 100)).events == ()
+        events = await store.events(None, 0, 2_000)
+        for passed, delaying in ((1, ["slow"]), (1_200, ["slow"]), (1_400, [])):
+            await move_projection(store, "slow", events[passed - 1].position)
+            await store.remove_empty(100, 10)
+            assert await store.events(None, 0, 2_000) == events[passed:]
+            assert await store.projections_delaying_erasure(1.0) == delaying
+
+    use(location, check)
+
+
+def test_command_does_not_wait_for_a_projection_and_names_it(location: str, capsys: Capture) -> None:
+    """D14."""
+    use(location, delete_beside_projections)
+    assert main(("state", "delete", location, "cart/ann")) == 0
+    assert re.findall("projection '(.*)' had not passed", capsys.readouterr().err) == ["slow"]
+    assert {each.entity_id for each in use(location, lambda store: store.events(None, 0, 2_000))} == {"bob"}
 
 
 def test_whole_type_is_deleted(location: str, capsys: Capture) -> None:

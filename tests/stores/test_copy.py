@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import math
+import sqlite3
 import subprocess
 import sys
 import time
 import tracemalloc
 from collections.abc import Awaitable, Callable
+from contextlib import closing
 from datetime import UTC, datetime
 from itertools import count
 from pathlib import Path
@@ -20,7 +22,17 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors, ClusteredActorSystem, MemoryStore
+from casty_trio import (
+    ActorContext,
+    ActorRef,
+    ActorSystem,
+    Behavior,
+    Behaviors,
+    ClusteredActorSystem,
+    Every,
+    MemoryStore,
+    job,
+)
 from casty_trio._base.errors import StoreLayoutError
 from casty_trio._cli.commands import main
 from casty_trio._cluster.membership.member_table import MemberChange, MemberRow
@@ -34,6 +46,9 @@ from casty_trio._stores.state_index import StateQuery
 from casty_trio._stores.state_store import MAX_ATTEMPTS, StateStore
 from casty_trio._stores.store_urls import parse_store
 from casty_trio.errors import SettingsError
+from casty_trio.sql import first_time_sync
+from casty_trio.testing import Simulation, simulate
+from tests.sim.shop import make_node
 from tests.stores.postgres import new_database
 from tests.stores.runs.rows import TAKE, add_member, commit, end, start
 
@@ -295,6 +310,49 @@ def test_copy_without_messages_starts_nothing_by_itself(source: str, target: str
         row |= dict.fromkeys(copying.DORMANT_RUN, ANY)
     assert content(target) == expected
     assert use(target, finish_runs) == [("new", 0)]
+
+
+def test_dormant_run_blocks_neither_its_queue_nor_its_key(source: str, target: str) -> None:
+    assert main(["state", "copy", source, target, "--without-messages"]) == 0
+    use(target, lambda store: store.runs.register(WorkerRow(1, ("job",)), {"jobs": QueueLimits(1, 1)}))
+    use(target, lambda store: store.runs.apply([start("same key", key="acme")]))
+    assert use(target, finish_runs) == [("same key", 0), ("new", 0)]
+
+
+def test_declared_schedule_continues_without_its_timer_and_beside_a_dormant_run() -> None:
+    calls: list[float] = []
+
+    @job(name="report", schedule=Every(seconds=10))
+    async def report() -> None:
+        calls.append(anyio.current_time())
+
+    async def scenario(sim: Simulation) -> None:
+        store = MemoryStore()
+        for _ in range(2):
+            calls.clear()
+            async with make_node(sim, store=store) as node:
+                node.serve(report)
+                await anyio.sleep(35)
+            assert len(calls) >= 3
+            await store._execute("DELETE FROM casty_message")
+            await store._execute("UPDATE casty_run SET stage = 'sleeping', status = 'running', expires = NULL")
+
+    simulate(scenario, 1)
+
+
+def test_copy_says_that_it_leaves_the_records_of_first_time(
+    source: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def has_note() -> bool:
+        assert main(["state", "copy", source, new_store("sqlite", tmp_path)]) == 0
+        return "casty_first_time is not copied" in capsys.readouterr().out
+
+    assert not has_note()
+    connection = sqlite3.connect(source) if source.endswith(".db") else psycopg.connect(source)
+    with closing(connection):
+        assert first_time_sync(connection, "call")
+        connection.commit()
+    assert has_note()
 
 
 def ledger() -> Behavior[ActorRef[int]]:

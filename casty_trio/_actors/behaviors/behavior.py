@@ -518,7 +518,7 @@ class Behaviors:
             events: whether to delete everything else about the actor, too: its events, and the stored
                 messages that wait for it or were set aside. If a stored message causes the deletion, later ones stay. An
                 entity then stops without its ``stop_message``, and is no longer remembered. By default, the events stay in
-                the store, for `ActorSystem.persisted_events`.
+                the store, for `ActorSystem.persisted_events`. In any case, they stay until each projection has passed them.
 
         Examples:
             >>> def on_command(ctx: ActorContext[CloseAccount], state: Customer, message: CloseAccount) -> Behavior[Any]:

@@ -31,6 +31,10 @@ UNCONFIRMED: Final = (
     "its node has crashed. A paused node forgets the state within a second after it continues, and cannot store it again\n"
 )
 
+MISSED_EVENTS: Final = (
+    "the projection {projection!r} had not passed all events of {name}, so its read model may lack some of them\n"
+)
+
 
 def add_deletion_commands(commands: Subcommands) -> None:
     """Add the subcommands ``state delete`` and ``state move``."""
@@ -54,10 +58,19 @@ def delete_actors(options: argparse.Namespace, env: Env) -> None:
     key = None if options.all else parse_entity(options.entity)
 
     async def delete(store: StateStore) -> None:
+        # The outbox comes first, because nodes turn its rows into messages and runs.
+        discarded = await store.discard_outbox(*(key or (options.entity, None)))
         keys = await _find_entities(store, options.entity) if key is None else [key]
-        deleted = {each for each in keys if await store.delete(*each)}
+        deleted = set[tuple[str, str]]()
+        behind = set[str]()
+        for each in keys:
+            behind.update(await store.projections_behind(*each))
+            if await store.delete(*each):
+                deleted.add(each)
+        for projection in sorted(behind):
+            sys.stderr.write(MISSED_EVENTS.format(projection=projection, name=options.entity))
         has_deleted_runs = await _delete_workflows(store, *(key or (options.entity, None)))
-        if not (deleted or has_deleted_runs):
+        if not (deleted or has_deleted_runs or discarded):
             raise SettingsError(f"{options.store} has no state of {options.entity}")
         actors = {each for each in deleted if each[0] != storage.KIND}  # no node confirms a row of shared data
         if unconfirmed := await _wait_forgotten(store, actors):

@@ -20,6 +20,7 @@ from casty_trio._node.monitoring.stored_values import as_text, plain_value
 from casty_trio._stores import system_records
 from casty_trio._stores.records import StateSummary, StoredMessage
 from casty_trio._stores.state_store import MAX_ATTEMPTS, StateStore
+from casty_trio._workflows.records import ENDED_STATUSES
 from casty_trio.errors import SettingsError
 
 
@@ -28,7 +29,7 @@ def add_message_commands(commands: Subcommands) -> None:
     for name, run, help_text in (
         ("timers", list_timers, "print the stored timers, the next one first"),
         ("messages", list_messages, "print the stored messages that wait or were set aside, the oldest one first"),
-        ("stats", show_statistics, "count the actors, timers and messages of each type"),
+        ("stats", show_statistics, "count the actors, jobs, workflows, timers and messages of each type"),
     ):
         parser = commands.add_parser(name, help=help_text)
         parser.set_defaults(run=run)
@@ -57,21 +58,29 @@ def list_messages(options: argparse.Namespace, env: Env) -> None:
     )
     rows = [[*_columns(each), _status(each), as_text(plain_value(each.message))] for each in found]
     write_rows(options, "messages", list(map(_as_json, found)), ["NUMBER", "ENTITY", "STATUS", "MESSAGE"], rows)
+    if not options.set_aside and use_store(options, lambda store: store.count_outbox()):
+        sys.stderr.write("The rows that wait in the outbox are not listed: 'state stats' counts them\n")
 
 
 class TypeCounts(msgspec.Struct):
-    """One row of ``state stats``. ``longest_wait`` is the time for which a message or timer has been due, in seconds."""
+    """One row of ``state stats``. ``longest_wait`` is the time for which a message or timer has been due, in seconds.
+
+    ``runs`` counts all jobs and workflows, and ``unfinished`` those that have not ended.
+    """
 
     actors: int = 0
     bytes: int = 0
     timers: int = 0
     waiting: int = 0
     set_aside: int = 0
+    runs: int = 0
+    unfinished: int = 0
+    outbox: int = 0
     longest_wait: float = 0.0
 
 
 def show_statistics(options: argparse.Namespace, env: Env) -> None:
-    """Print the numbers of actors, bytes, timers and stored messages of each type."""
+    """Print the numbers of actors, bytes, timers, stored messages, runs and rows in the outbox of each type."""
     counts = defaultdict[str, TypeCounts](TypeCounts)
 
     def add_actor(summary: StateSummary) -> None:
@@ -90,15 +99,20 @@ def show_statistics(options: argparse.Namespace, env: Env) -> None:
     async def count(store: StateStore) -> None:
         await visit_actors(store, None, add_actor)
         await visit_messages(store, None, add_message)
+        for kind, by_status in (await store.runs.count(sys.maxsize)).items():
+            counts[kind].runs = sum(by_status.values())
+            counts[kind].unfinished = sum(number for status, number in by_status.items() if status not in ENDED_STATUSES)
+        for kind, number in (await store.count_outbox()).items():
+            counts[kind].outbox = number
 
     use_store(options, count)
     types = {kind: counts[kind] for kind in sorted(counts) if kind not in (storage.KIND, *system_records.KINDS)}
     values = [{"type": kind, **msgspec.structs.asdict(own)} for kind, own in types.items()]
     rows = [
-        [kind or "/", *map(str, (own.actors, own.bytes, own.timers, own.waiting, own.set_aside)), _time(own.longest_wait)]
-        for kind, own in types.items()
+        [kind or "/", *map(str, msgspec.structs.astuple(own)[:-1]), _time(own.longest_wait)] for kind, own in types.items()
     ]
-    write_rows(options, "types", values, ["TYPE", "ACTORS", "BYTES", "TIMERS", "WAITING", "SET ASIDE", "LONGEST WAIT"], rows)
+    header = ["TYPE", "ACTORS", "BYTES", "TIMERS", "WAITING", "SET ASIDE", "RUNS", "UNFINISHED", "OUTBOX", "LONGEST WAIT"]
+    write_rows(options, "types", values, header, rows)
 
 
 async def visit_actors(store: StateStore, kind: str | None, visit: Callable[[StateSummary], object]) -> None:

@@ -330,11 +330,15 @@ class PersistenceService:
                 self._nursery.start_soon(fail_asks, "slow store")
                 self._nursery.start_soon(self.messages.search, "stored messages")
                 self._nursery.start_soon(self.messages.count_failed, "failed messages")
-                self._nursery.start_soon(partial(count_age, self._cleanup.advance_age, self._cleanup.remove_old), "old rows")
+                self._nursery.start_soon(partial(count_age, self._cleanup.advance_age, self._remove_old), "old rows")
                 self._nursery.start_soon(self._release_regularly, "ended claims")
                 yield
         finally:
             await self.calls.close()
+
+    async def _remove_old(self) -> None:
+        await self._cleanup.remove_old()
+        await self.events.retention.check_erasures()
 
     async def _release_regularly(self) -> None:
         while True:
@@ -347,7 +351,7 @@ class PersistenceService:
         for actor in self._actors.values():
             actor.expire_claim()
         await self._cleanup.advance_age(await self._cleanup.advance_age(0, 0), seconds)
-        await self._cleanup.remove_old()
+        await self._remove_old()
 
     async def _wait_stored(self) -> None:
         """Wait until all changes are stored, and release the claims of the stopped actors. This runs at shutdown.

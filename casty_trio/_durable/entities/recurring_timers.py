@@ -120,6 +120,10 @@ class RecurringTimers:
             method.ticks[name] = None
             self._actor.timers.cancel(stored_name)
 
+    def is_missing(self, method: RunningMethod, name: str) -> bool:
+        """Whether it is certain that no timer with this name recurs."""
+        return self._inbox.knows_all_timers and self._find(method, name) is None
+
     def on_tick(self, tick: Tick, now: float) -> None:
         """Handle a recurring timer that is due: schedule its method and its next tick, and report skipped runs."""
         name = tick.name

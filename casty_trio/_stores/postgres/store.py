@@ -39,10 +39,10 @@ from casty_trio._stores.runs.contract import RunStore
 from casty_trio._stores.runs.tables import LAST_NUMBER
 from casty_trio._stores.sql_store import (
     COUNT_FAILURE,
+    ERASED_NOW,
     FIRST_DUE,
     IS_RETRYING,
     IS_SET_ASIDE,
-    MAX_ERASED,
     MAX_FORGOTTEN,
     NEXT_IN_OUTBOX,
     OLD_REPLIES,
@@ -94,9 +94,9 @@ CREATE TABLE IF NOT EXISTS casty_deletion (
 );
 CREATE INDEX IF NOT EXISTS casty_deletion_at ON casty_deletion (at);
 CREATE TABLE IF NOT EXISTS casty_erasure (
-    kind text, id text, revision bigint NOT NULL, has_rest integer NOT NULL, PRIMARY KEY (kind, id)
+    kind text, id text, revision bigint NOT NULL, first_left bigint NOT NULL, PRIMARY KEY (kind, id)
 );
-CREATE INDEX IF NOT EXISTS casty_erasure_rest ON casty_erasure (kind, id) WHERE has_rest = 1;
+CREATE INDEX IF NOT EXISTS casty_erasure_rest ON casty_erasure (first_left) WHERE first_left > 0;
 CREATE TABLE IF NOT EXISTS casty_event (
     position bigint PRIMARY KEY, kind text NOT NULL, id text NOT NULL, revision bigint NOT NULL,
     at double precision NOT NULL, event bytea NOT NULL,
@@ -488,22 +488,25 @@ ERASE: Final = f"""
     )) FROM deleted d)) RETURNING 1
 ), erased_events AS (
     DELETE FROM casty_event WHERE position = ANY(ARRAY(SELECT unnest(ARRAY(
-        SELECT position FROM casty_event v WHERE (v.kind, v.id) = (d.kind, d.id) ORDER BY revision LIMIT {MAX_ERASED}
+        SELECT position FROM casty_event v WHERE (v.kind, v.id) = (d.kind, d.id) ORDER BY revision LIMIT {ERASED_NOW}
     )) FROM deleted d WHERE d.until <> 0)) RETURNING position
 ), erased_tags AS ( -- with an array of positions, the hash index would compare each tag with all of them
     DELETE FROM casty_tag WHERE ctid = ANY(ARRAY(SELECT unnest(ARRAY(
         SELECT ctid FROM casty_tag t WHERE t.position = v.position
     )) FROM erased_events v))
 ), recorded_events AS (
-    INSERT INTO casty_erasure AS x (kind, id, revision, has_rest)
-    SELECT kind, id, last.revision,
-        coalesce((SELECT 1 FROM casty_event v WHERE (v.kind, v.id) = (d.kind, d.id) LIMIT 1 OFFSET {MAX_ERASED}), 0)
+    INSERT INTO casty_erasure AS x (kind, id, revision, first_left)
+    SELECT kind, id, last.revision, coalesce((
+        SELECT position FROM casty_event v WHERE (v.kind, v.id) = (d.kind, d.id)
+        ORDER BY revision LIMIT 1 OFFSET {ERASED_NOW}
+    ), 0)
     FROM deleted d, LATERAL (
         SELECT revision FROM casty_event v WHERE (v.kind, v.id) = (d.kind, d.id) ORDER BY revision DESC LIMIT 1
     ) AS last
     WHERE d.until <> 0 AND (SELECT count(*) FROM erased_events) >= 0 -- locks the events first, as the retention does
     ORDER BY kind, id
-    ON CONFLICT (kind, id) DO UPDATE SET revision = greatest(x.revision, excluded.revision), has_rest = excluded.has_rest
+    ON CONFLICT (kind, id) DO UPDATE SET revision = greatest(x.revision, excluded.revision), first_left = excluded.first_left
+    RETURNING 1
 )
 """
 """Deletes the timers, messages and events of the actors in `LIST_DELETED`. Rows that the same commit adds are kept."""
@@ -522,7 +525,7 @@ WITH deleted AS (SELECT %(kind)s::text AS kind, %(id)s::text AS id, {LAST_POSITI
     SELECT claim, revision, empty_since FROM casty_entity WHERE (kind, id) = (%(kind)s, %(id)s)
 ), found AS (
     SELECT WHERE EXISTS (SELECT FROM previous WHERE empty_since IS NULL) OR EXISTS (TABLE forgotten)
-        OR EXISTS (TABLE erased_messages) OR EXISTS (TABLE erased_events)
+        OR EXISTS (TABLE erased_messages) OR EXISTS (TABLE recorded_events)
 ), emptied AS (
     UPDATE casty_entity
     SET revision = revision + 1, last_commit = 0, claim = 0, state = NULL, state_revision = revision + 1,
@@ -581,7 +584,7 @@ WITH removed AS (
     WHERE position = ANY(ARRAY(SELECT position FROM casty_event WHERE position = ANY(?::bigint[]) FOR UPDATE SKIP LOCKED))
     RETURNING position, kind, id, revision
 ), recorded AS (
-    INSERT INTO casty_erasure AS x (kind, id, revision, has_rest)
+    INSERT INTO casty_erasure AS x (kind, id, revision, first_left)
     SELECT kind, id, max(revision), 0 FROM removed GROUP BY kind, id ORDER BY kind, id
     ON CONFLICT (kind, id) DO UPDATE SET revision = greatest(x.revision, excluded.revision)
 ), untagged AS (
@@ -930,11 +933,11 @@ class PostgresStore(SqlStore):
 
     async def delete(self, kind: str, entity_id: str) -> bool:
         was_found = bool(await self._execute_script(literal(DELETE), kind=kind, id=entity_id))
-        await self._finish_erasures()
+        await self._erase_events_of(kind, entity_id)
         return was_found
 
     async def remove_empty(self, age: int, limit: int) -> int:
-        await self._finish_erasures()
+        await self._erase_passed_events()
         await self._execute(REMOVE_DELETIONS, age, limit)
         [(examined,)] = await self._execute(REMOVE_EMPTY, age, limit)
         return int(examined)

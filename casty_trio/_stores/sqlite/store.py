@@ -56,10 +56,10 @@ from casty_trio._stores.runs.contract import RunStore
 from casty_trio._stores.runs.tables import run_tables
 from casty_trio._stores.sql_store import (
     COUNT_FAILURE,
+    ERASED_NOW,
     FIRST_DUE,
     IS_RETRYING,
     IS_SET_ASIDE,
-    MAX_ERASED,
     MAX_FORGOTTEN,
     NEXT_IN_OUTBOX,
     OLD_REPLIES,
@@ -160,9 +160,9 @@ TABLES: Final = (
         at INTEGER NOT NULL
     )""",
     """CREATE TABLE IF NOT EXISTS casty_erasure (
-        kind TEXT, id TEXT, revision INTEGER NOT NULL, has_rest INTEGER NOT NULL, PRIMARY KEY (kind, id)
+        kind TEXT, id TEXT, revision INTEGER NOT NULL, first_left INTEGER NOT NULL, PRIMARY KEY (kind, id)
     ) WITHOUT ROWID""",
-    "CREATE INDEX IF NOT EXISTS casty_erasure_rest ON casty_erasure (kind, id) WHERE has_rest = 1",
+    "CREATE INDEX IF NOT EXISTS casty_erasure_rest ON casty_erasure (first_left) WHERE first_left > 0",
     "CREATE INDEX IF NOT EXISTS casty_deletion_at ON casty_deletion (at)",
     """CREATE TABLE IF NOT EXISTS casty_event (
         position INTEGER PRIMARY KEY AUTOINCREMENT, kind TEXT NOT NULL, id TEXT NOT NULL, revision INTEGER NOT NULL,
@@ -255,16 +255,18 @@ ON CONFLICT DO UPDATE SET entry = excluded.entry WHERE entry <> excluded.entry
 """
 
 RECORD_DELETED: Final = """
-INSERT INTO casty_erasure AS x (kind, id, revision, has_rest)
+INSERT INTO casty_erasure AS x (kind, id, revision, first_left)
 SELECT kind, id, revision, 0 FROM casty_event WHERE position = ?
 ON CONFLICT DO UPDATE SET revision = max(x.revision, excluded.revision)
 """
 
 RECORD_ERASED: Final = f"""
-INSERT INTO casty_erasure AS x (kind, id, revision, has_rest)
-SELECT kind, id, revision, EXISTS (SELECT 1 FROM casty_event WHERE kind = :kind AND id = :id LIMIT 1 OFFSET {MAX_ERASED})
+INSERT INTO casty_erasure AS x (kind, id, revision, first_left)
+SELECT kind, id, revision, coalesce((
+    SELECT position FROM casty_event WHERE kind = :kind AND id = :id ORDER BY revision LIMIT 1 OFFSET {ERASED_NOW}
+), 0)
 FROM casty_event WHERE kind = :kind AND id = :id ORDER BY revision DESC LIMIT 1
-ON CONFLICT DO UPDATE SET revision = max(x.revision, excluded.revision), has_rest = excluded.has_rest
+ON CONFLICT DO UPDATE SET revision = max(x.revision, excluded.revision), first_left = excluded.first_left
 """
 
 
@@ -364,14 +366,14 @@ class SqliteTables(SqlStore):
 
     async def delete(self, kind: str, entity_id: str) -> bool:
         was_found = await self._transaction(lambda database: _delete(database, kind, entity_id))
-        await self._finish_erasures()
+        await self._erase_events_of(kind, entity_id)
         return was_found
 
     async def change_members(self, system: str, change: MemberChange) -> bool:
         return await self._transaction(lambda database: _change_members(database, system, change))
 
     async def remove_empty(self, age: int, limit: int) -> int:
-        await self._finish_erasures()
+        await self._erase_passed_events()
         return await self._transaction(lambda database: _remove_empty(database, age, limit))
 
     async def _read(self, work: Callable[[Database], T]) -> T:
@@ -954,14 +956,14 @@ def _move_outbox(database: sqlite3.Connection, limit: int) -> bool:
 def _erase(database: sqlite3.Connection, key: tuple[str, str], until: int) -> bool:
     """Delete an actor's timers, events and set-aside messages, and its other messages up to the position ``until``.
 
-    Returns whether any row has changed. Only the first `MAX_ERASED` events are deleted here; `StateStore.remove_empty`
+    Returns whether any row has changed. Only the first `ERASED_NOW` events are deleted here; `StateStore.remove_empty`
     deletes the remaining events.
     """
     before = database.total_changes
     is_erased = f"name <> '' OR {IS_SET_ASIDE} OR position <= ?"
     database.execute(f"DELETE FROM casty_message WHERE kind = ? AND id = ? AND ({is_erased})", (*key, until))
     database.execute(RECORD_ERASED, {"kind": key[0], "id": key[1]})
-    events = f"SELECT position FROM casty_event WHERE kind = ? AND id = ? ORDER BY revision LIMIT {MAX_ERASED}"
+    events = f"SELECT position FROM casty_event WHERE kind = ? AND id = ? ORDER BY revision LIMIT {ERASED_NOW}"
     database.execute(f"DELETE FROM casty_tag WHERE position IN ({events})", key)
     database.execute(f"DELETE FROM casty_event WHERE position IN ({events})", key)
     return database.total_changes > before

@@ -25,7 +25,7 @@ from casty_trio._base.recurrence import (
 )
 from casty_trio._base.refs.entity import Passivation
 from casty_trio._durable.engine.store_calls import StoreCalls
-from casty_trio._durable.entities.context import start_ticks
+from casty_trio._durable.entities.context import lacks_ticks, start_ticks
 from casty_trio._durable.entities.entity import Entity
 from casty_trio._durable.entities.gateway import EntityGateway
 from casty_trio._durable.entities.messages import Call, Tick
@@ -83,6 +83,7 @@ class ScheduleEntity(Entity[ScheduleState], name=SCHEDULE_TYPE, passivation=Pass
         self.state.is_declared = False
         self.state.declarations = None
         self.ctx.unschedule(REVIEW)
+        self._restart_in_copy()
         self._define(definition)
 
     async def read(self) -> ScheduleState:
@@ -132,6 +133,7 @@ class ScheduleEntity(Entity[ScheduleState], name=SCHEDULE_TYPE, passivation=Pass
         await self._read_clock()
         state.declarations = state.declarations or Declarations()
         state.declarations.add(NodeRule(uid, when, self._now), self._node.is_member, is_starting=is_starting)
+        self._restart_in_copy()
         self._follow(state.declarations)
         if 0 < state.next_run <= self._now:  # the timer has fired while no node served the class
             self.ctx.tell(self.fire)
@@ -182,6 +184,13 @@ class ScheduleEntity(Entity[ScheduleState], name=SCHEDULE_TYPE, passivation=Pass
         if old is not None and state.next_run <= now:
             self._skip(old, "missed", due_times(old.when, state.next_run, now).number, state.next_run)
         self._plan(definition)
+
+    def _restart_in_copy(self) -> None:
+        """Plan the next time if the timer is missing, as it is after ``state copy --without-messages``."""
+        state = self.state
+        if state.definition is not None and not state.is_paused and lacks_ticks(self.ctx, FIRE):
+            state.runs.clear()  # they never end in such a copy, so each new run would overlap them
+            self._plan(state.definition)
 
     def _plan(self, definition: Definition) -> None:
         """Set ``state.next_run`` to the next planned time, and start the recurring timer that calls `fire`."""

@@ -173,7 +173,7 @@ async def messages(visit: Visit) -> Variables:
 
 async def store(visit: Visit) -> Variables:
     found = await _together(cluster=visit.inspector.cluster, history=visit.inspector.history, store=visit.inspector.store)
-    problems = [each for each in find_problems(found["cluster"], Top()) if each.kind in ("store", "snapshot")]
+    problems = [each for each in find_problems(found["cluster"], Top()) if each.kind in ("store", "snapshot", "projection")]
     return {**found, "problems": problems, "types": types_of(found["cluster"])}
 
 

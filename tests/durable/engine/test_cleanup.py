@@ -13,8 +13,10 @@ import trio
 
 from casty_trio import ActorSystem, Behavior, Behaviors, ClusteredActorSystem, Env, MemoryStore, OutcomeUnknownError
 from casty_trio._durable.engine import expiry as reply_and_row_cleanup
+from casty_trio._node.monitoring.problem_detection import find_problems
 from casty_trio._stores.records import StateClaim, StateCommit, StoredMessage
 from casty_trio._stores.state_store import MAX_ATTEMPTS
+from casty_trio._stores.system_records import PROJECTIONS
 from casty_trio._wire.serialization.stored.state_codec import encode
 from casty_trio.settings import EntitySettings
 from casty_trio.testing import Simulation, simulate
@@ -126,6 +128,51 @@ def test_deletion_leaves_nothing_about_a_person(person: Person, way: Way) -> Non
             assert await office.do("bob") == ("other",)
 
     simulate(scenario, 1)
+
+
+def test_projection_gets_the_events_of_entities_that_delete_themselves() -> None:
+    """D12, D14."""
+
+    async def program(office: Office) -> None:
+        seen: list[str] = []
+        office.node.spawn(Behaviors.projection(lambda stored: seen.append(stored.event), str), "notes")
+        await trio.sleep(5)
+        for note in "abc":
+            await office.do("ann", f"note {note}")
+            await office.do("ann", "erase")
+        await office.do("ann", "note d")
+        await trio.sleep(60)
+        assert seen == ["a", "b", "c", "d"]
+        assert [each.event async for each in office.node.persisted_events(str, follow=False)] == ["d"]
+
+    in_office(with_events, program)
+
+
+def test_renamed_projection_is_a_problem_until_it_is_removed(caplog: pytest.LogCaptureFixture) -> None:
+    """D14."""
+
+    async def problems(node: ClusteredActorSystem, after: float) -> list[tuple[str, bool]]:
+        await trio.sleep(after)
+        found = find_problems(await node.inspector.cluster(), await node.inspector.top())
+        return [(each.subject, "--remove" in each.text) for each in found]
+
+    async def scenario(sim: Simulation) -> None:
+        store = MemoryStore()
+        async with open_office(sim, with_events, store) as office:
+            office.node.spawn(Behaviors.projection(lambda _: None, str, tag="rare"), "old")
+            await trio.sleep(5)
+        async with open_office(sim, with_events, store) as office:
+            office.node.spawn(Behaviors.projection(lambda _: None, str, tag="rare"), "new")
+            await office.do("ann", "note secret")
+            await office.do("ann", "erase")
+            assert await problems(office.node, after=60) == []
+            assert await problems(office.node, after=640) == [("old", True)]
+            await store.delete(PROJECTIONS, "old")
+            assert await problems(office.node, after=60) == []
+            assert await store.events(None, 0, 1) == []
+
+    simulate(scenario, 1)
+    assert caplog.text.count("the projection 'old' is behind") == 1
 
 
 @both_sorts

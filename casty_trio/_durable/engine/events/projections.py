@@ -19,7 +19,6 @@ from functools import partial
 from typing import Any, Final
 
 import anyio
-import msgspec
 
 from casty_trio._actors.behaviors.behavior import Behaviors
 from casty_trio._actors.behaviors.projection import Projection, ProjectionStatus
@@ -31,7 +30,14 @@ from casty_trio._durable.engine.events.reader import EventReader
 from casty_trio._durable.engine.store_calls import BATCH, StoreCalls
 from casty_trio._stores.records import StateClaim, StoredState
 from casty_trio._stores.state_store import StateStore
-from casty_trio._stores.system_records import DELETED_EVENTS, PROJECTIONS, decode_record, record_commit, update_record
+from casty_trio._stores.system_records import (
+    DELETED_EVENTS,
+    PROJECTIONS,
+    Progress,
+    decode_record,
+    record_commit,
+    update_record,
+)
 from casty_trio.errors import StaleOwnerError, StoreUnavailableError, SystemClosedError
 
 # A commit for each event would not prevent repetitions either, because the read model is in another transaction.
@@ -43,16 +49,6 @@ After a crash, the events since the last commit are handled again.
 
 LAST_SAVE_TIMEOUT: Final = 1.0
 """Seconds for which a projection that stops or fails tries to store its position."""
-
-
-class Progress(msgspec.Struct, frozen=True):
-    """The stored progress of a projection: the position of its last handled event, and the tag that it selects.
-
-    With the tag, a process without the projection's code can compute its lag.
-    """
-
-    position: int = 0
-    tag: str | None = None
 
 
 def projection_actor(
@@ -127,7 +123,7 @@ class ProjectionRun:
 
     async def run(self) -> None:
         """Handle events until the claim is lost. An exception of the handler ends the run, too."""
-        if not await self._calls.retry(self._save):  # so the retention waits for a new projection
+        if not await self._calls.retry(self._save):  # so the retention and deletions wait for a new projection
             return
         failure: Exception | None = None
         try:

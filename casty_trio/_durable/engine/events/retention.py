@@ -39,10 +39,11 @@ PAGE_PAUSE: Final = 1.0
 WARN_AFTER: Final = 600.0
 """Seconds for which a projection may delay the deletion of events without a warning."""
 
-HELD_BACK: Final = (
-    "old events stay in the store, because the projection %r is %.0f s behind. If it is no longer used, run "
-    "'python -m casty_trio state projections STORE --remove NAME'"
-)
+REMOVE_PROJECTION: Final = "If it is no longer used, run 'python -m casty_trio state projections STORE --remove NAME'"
+
+HELD_BACK: Final = f"old events stay in the store, because the projection %r is %.0f s behind. {REMOVE_PROJECTION}"
+
+DELAYS_ERASURE: Final = f"is behind, so the events of deleted actors stay in the store. {REMOVE_PROJECTION}"
 
 
 class EventRetention:
@@ -50,10 +51,12 @@ class EventRetention:
 
     Attributes:
         deleted: the number of events that this system has deleted.
+        delaying_projections: the names of the projections that the last `check_erasures` has found.
     """
 
     def __init__(self, runtime: ActorRuntime, nursery: ServiceNursery, calls: StoreCalls, log: ThrottledLogger) -> None:
         self.deleted: int = 0
+        self.delaying_projections: tuple[str, ...] = ()
         self._runtime = runtime
         self._nursery = nursery
         self._calls = calls
@@ -76,6 +79,15 @@ class EventRetention:
         if not self._is_running:
             self._is_running = True
             self._nursery.start_soon(self._run, "old events")
+
+    async def check_erasures(self) -> None:
+        """Report the projections that keep an event of a deleted actor in the store, if it is older than `WARN_AFTER`."""
+        at = self._runtime.env.wall_time() - WARN_AFTER
+        names = await self._calls.retry(partial(self._calls.store.projections_delaying_erasure, at))
+        for name in names:
+            if name not in self.delaying_projections:
+                self._log.warning(("erasure", name), f"the projection %r {DELAYS_ERASURE}", name)
+        self.delaying_projections = tuple(names)
 
     @property
     def _shortest(self) -> float:
