@@ -71,14 +71,14 @@ class WorkflowCalls:
             self._check(target.gateway, target.type.name)
             if target.key is not None:
                 raise UsageError("a call of run takes effect once anyway: leave idempotency_key= out")
-            encoded = method.encode_arguments(method.bind(args, kwargs), check=True)
+            encoded = method.store_arguments(method.bind(args, kwargs))
             if identity is None:
                 arguments = Arguments.of(encoded, method)
             else:
                 arguments = Arguments.of({"fingerprint": encode(fingerprint(identity).hex())})
         work = CallWork(target.type.name, target.id, method.name, encoded)
         request = Request("call", f"{target.type.name}/{target.id}.{method.name}", arguments, work)
-        return self.perform(method.title, request, method.result.decode)
+        return self.perform(method.title, request, method.result.load_result)
 
     def command(self, gateway: EntityGateway, command: RunCommand, identity: object) -> Coroutine[Any, Any, bool | str]:
         """Return the coroutine that starts or changes an independent workflow, and returns whether that had an effect.
@@ -130,7 +130,7 @@ class WorkflowCalls:
         arguments = Arguments.of(dict.fromkeys(child.run.parameters, encoded), child.run)
         work = start_command(child.options, child_id, "", RunStart(encoded), key=key, priority=priority)
         request = Request("child", f"{name}/{child_id}" if child_id else name, arguments, work, (name, child_id))
-        return self.perform(name, request, child.run.result.decode)
+        return self.perform(name, request, child.run.result.load_result)
 
     def next_job_id(self, kind: str) -> str:
         """Return an id for a job of the type ``kind``. Each replay gets the same ids."""

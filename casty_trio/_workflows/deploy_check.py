@@ -8,10 +8,14 @@ from functools import partial
 from typing import Any, NamedTuple, NoReturn
 
 from casty_trio._durable.entities.gateway import EntityGateway
+from casty_trio._wire.serialization.stored.state_codec import StateCodec, stored_name
+from casty_trio._wire.serialization.stored.unknown_fields import check_message_fields
+from casty_trio._wire.serialization.types.type_names import defined_class
 from casty_trio._workflows.execution_factory import ExecutionFactory
 from casty_trio._workflows.handles.handle import offline_handle
 from casty_trio._workflows.journal import Journal
 from casty_trio._workflows.records import JournalEntry, RunStart
+from casty_trio._workflows.replay.execution import describe_unreadable
 from casty_trio._workflows.workflow import Workflow
 from casty_trio._workflows.workflow_type import WorkflowType
 from casty_trio.errors import CastyError, UsageError
@@ -52,9 +56,22 @@ def forecast_replay(
 def pause_at_start(workflow_type: WorkflowType, start: RunStart) -> str:
     """Decode the argument of a workflow that has not run yet, and return why it would pause; empty if it would start."""
     try:
-        workflow_type.argument.decode(workflow_type.scheduled_argument(start), stored=True)
+        workflow_type.argument.load_argument(workflow_type.scheduled_argument(start), validate=True)
     except CastyError as error:
-        return f"its argument cannot be read, so let the annotation allow the stored value: {error}"
+        return describe_unreadable("its argument", error)
+    return ""
+
+
+def pause_at_receive(codec: StateCodec, message: bytes) -> str:
+    """Decode an unread message, and return why a workflow would pause when it receives it; empty if it would not."""
+    name = stored_name(message)
+    if (cls := codec.codec.registry.class_named(name) or defined_class(name)) is None:
+        return ""  # no ``receive`` selects it
+    try:
+        codec.register_for_readers(cls)
+        check_message_fields(codec, codec.decode(message), message)
+    except CastyError as error:
+        return describe_unreadable("a message that it has not received yet", error)
     return ""
 
 

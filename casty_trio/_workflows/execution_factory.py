@@ -15,7 +15,7 @@ from casty_trio._workflows.context import ContextDependencies, WorkflowContext
 from casty_trio._workflows.jobs.starter import RunStarter
 from casty_trio._workflows.journal import Journal
 from casty_trio._workflows.loop.blocking_detection import refuse_blocking_io
-from casty_trio._workflows.replay.execution import Execution, Request
+from casty_trio._workflows.replay.execution import Execution, Request, describe_unreadable
 from casty_trio._workflows.replay.job_execution import JobExecution
 from casty_trio._workflows.steps.attempts import StepWork
 from casty_trio._workflows.steps.decorator import StepDefinition, encode_result, is_async
@@ -63,7 +63,7 @@ class ExecutionFactory(NamedTuple):
     ) -> Request:
         """Return the request that the ``run`` of a job makes through `WorkflowContext`."""
         method = self.type.steps.method_of(step)
-        arguments = method.encode_arguments(self.type.argument.decode(encoded, stored=True))
+        arguments = method.encode_arguments(self.type.argument.load_argument(encoded, validate=True))
         context = Context()
         context.run(WorkflowContext, execution, node)  # it sets the variables that the attempt inherits
         work = StepWork(
@@ -74,10 +74,12 @@ class ExecutionFactory(NamedTuple):
     async def _run(self, node: ContextDependencies, execution: Execution, encoded: bytes) -> bytes:
         cls = self.type.cls
         run = self.type.run
+        # An argument that was valid may expire, and a stricter rule must not stop work that is half done.
+        is_first = all(entry.timers < 0 for entry in execution.journal.entries)
         try:
-            argument = self.type.argument.decode(encoded, stored=True)
+            argument = self.type.argument.load_argument(encoded, validate=is_first)
         except CastyError as error:
-            execution.refuse(f"its argument cannot be read, so let the annotation allow the stored value: {error}", error)
+            execution.refuse(describe_unreadable("its argument", error), error)
         instance = cls.__new__(cls)
         instance.ctx = WorkflowContext(execution, node)
         if self.type.observer is not None:

@@ -37,7 +37,7 @@ class TrackedAttempt:
 
     def describe(self) -> str:
         work = self.step.work
-        arguments = {} if work.method is None else work.method.decode_arguments(work.arguments, stored=False)
+        arguments = {} if work.method is None else work.method.decode_arguments(work.arguments, stored=True)
         return f"{self.step.name}({', '.join(f'{name}={reprlib.repr(value)}' for name, value in arguments.items())})"
 
     @property

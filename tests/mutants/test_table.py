@@ -18,7 +18,7 @@ def test_every_guarantee_has_a_mutant() -> None:
     distributed = {"W3", "W5", "W6", "W7", "W8", "C5", "C6", "C8", "S1", "S2", "S3", "S4", "S5", "S8", "V2", "V3"}
     distributed |= {"C9", "C10", "C11", "C12", "C13", "V4", "V5", "V6"}
     distributed |= {"W9", "W10", "S9", "S10", "D3", "D4", "D5", "D6", "D7", "D8", "D9", "D10", "D11", "D12", "D13", "P2"}
-    distributed |= {"W11", "W12", "D1", "D14", "D15", "D16"}
+    distributed |= {"W11", "W12", "W13", "D1", "D14", "D15", "D16"}
     distributed |= {"E1", "E2", "E3", "E4", "E5", "E6", "E7", "E8", "E9"}
     distributed |= {f"F{number}" for number in range(1, 18)}
     distributed |= {f"J{number}" for number in range(1, 18)}

@@ -21,6 +21,7 @@ from casty_trio._cli.option_parser import Subcommands
 from casty_trio._cli.output import printable, terminal_width, wrapped_lines, write_json, write_lines
 from casty_trio._cli.state import STORE, use_store
 from casty_trio._cli.store.offline_gateway import offline_gateway
+from casty_trio._durable.engine.store_calls import BATCH
 from casty_trio._durable.entities.gateway import EntityGateway
 from casty_trio._durable.entities.serving.service import constructor_of
 from casty_trio._node.monitoring.formatting import count
@@ -28,7 +29,7 @@ from casty_trio._node.monitoring.stored_workflows import StoredWorkflows, split_
 from casty_trio._stores.runs.records import RunRow
 from casty_trio._stores.state_store import StateStore
 from casty_trio._wire.serialization.types.message_types import signature_of
-from casty_trio._workflows.deploy_check import Forecast, forecast_replay, pause_at_start
+from casty_trio._workflows.deploy_check import Forecast, forecast_replay, pause_at_receive, pause_at_start
 from casty_trio._workflows.records import UNFINISHED, RunStart, decode_record
 from casty_trio._workflows.workflow import is_workflow, workflow_class
 from casty_trio._workflows.workflow_type import WorkflowType, workflow_type_of
@@ -129,6 +130,7 @@ async def _replay_all(program: _Program, store: StateStore) -> tuple[dict[str, i
             checked[row.kind] += 1
             each.used.clear()
             reason, lines = await forecast(each, row)
+            reason = reason or await _check_inbox(program, store, row)
             if each.used:  # also if run has caught the error, because it may then have taken another way
                 reason = f"cannot be checked, because the replay uses the argument {each.used[0]!r} of the constructor"
                 findings.append(Finding(row.kind, row.id, row.status, reason, PASS_ARGUMENTS))
@@ -140,6 +142,17 @@ async def _replay_all(program: _Program, store: StateStore) -> tuple[dict[str, i
     for name, each in program.types.items():
         await stored.visit(name, partial(check, each), UNFINISHED)
     return checked, findings, warnings
+
+
+async def _check_inbox(program: _Program, store: StateStore, row: RunRow) -> str:
+    """Return why one of its unread messages would pause a workflow; empty if none would."""
+    after = 0
+    while after < row.event_count and (events := await store.runs.events(row.number, after, BATCH)):
+        for event in events:
+            if event.action == "send" and (reason := pause_at_receive(program.gateway.codec, event.body)):
+                return reason
+        after = events[-1].number
+    return ""
 
 
 class _Program:

@@ -33,6 +33,7 @@ from casty_trio._durable.engine.transactions.runner import Runner
 from casty_trio._durable.engine.transactions.state import DurableState
 from casty_trio._durable.engine.transactions.transaction import ActorStorage, Key
 from casty_trio._stores.records import StoredMessage
+from casty_trio._wire.serialization.stored.unknown_fields import check_message_fields
 from casty_trio._wire.serialization.types.encoding_errors import name_of
 from casty_trio.errors import AskError, CastyError, EncodeError, StaleOwnerError
 
@@ -293,5 +294,7 @@ class DurableActor:
 
     def _decode_stored(self, encoded: bytes) -> object:
         message = self._codec.decode_message(encoded)
+        if not self.runner.runs_methods:
+            check_message_fields(self._codec, bare_message(message), encoded)
         self.runner.check_known(bare_message(message))
         return message

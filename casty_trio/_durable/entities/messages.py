@@ -70,6 +70,7 @@ class Call(WithEncodedValues, frozen=True, omit_defaults=True):
         id: the random ``ctx.call_id`` of a call that travels through the store; empty for an ask.
         planned: the time for which a recurring timer makes the call; None for other calls.
         workflow: the type, the id and the run id of the calling workflow, which gets the reply through the outbox.
+        needs_validation: whether a stored call comes from the program's own transaction, so that no node has checked it.
     """
 
     method: str
@@ -78,6 +79,7 @@ class Call(WithEncodedValues, frozen=True, omit_defaults=True):
     id: str = ""
     planned: datetime | None = None
     workflow: tuple[str, str, str] | None = None
+    needs_validation: bool = False
 
     @property
     def has_caller(self) -> bool:

@@ -283,6 +283,10 @@ class Codec:
             self._read_ref = before
             hooks.checks_models = hooks.has_checked = False
 
+    def encode_field(self, annotation: Any, value: object) -> bytes:
+        """Encode a value as in a field of a registered class. Errors of hooks and of msgspec propagate."""
+        return self._encoder.encode(self._hooks.writer(annotation)(value))
+
     def _encode_envelope(self, envelope: KeyedMessage | TracedMessage, write_ref: RefWriter) -> tuple[str, bytes]:
         name, body = self.encode(envelope.message, write_ref)
         if isinstance(envelope, KeyedMessage):
@@ -418,7 +422,7 @@ class Codec:
         for field in self._inspector.info(cls).fields:
             try:
                 if field.name in values:
-                    self._encoder.encode(self._hooks.writer(field.annotation)(values[field.name]))
+                    self.encode_field(field.annotation, values[field.name])
             except Exception:  # noqa: BLE001 - methods and hooks of the program may raise anything
                 return name_of(cls, field.name)
         return name_of(cls)

@@ -31,6 +31,7 @@ from zlib import crc32
 
 import anyio
 
+from casty_trio._base.errors import UnknownTypeNameError
 from casty_trio._base.failures import describe_error, error_message, leaf_errors
 from casty_trio._base.interfaces.workflow_handle import WorkflowStatus
 from casty_trio._durable.entities.application_errors import ErrorCodec, application_error_in
@@ -53,7 +54,7 @@ from casty_trio._workflows.records import CANCELLED, JournalEntry, Operation, Op
 from casty_trio._workflows.replay.matching import Arguments, StoredOperations, is_retired
 from casty_trio._workflows.replay.waits import StoredWaits
 from casty_trio._workflows.steps.decorator import encode_error
-from casty_trio.errors import ApplicationError, CastyError, EncodeError, UsageError
+from casty_trio.errors import ApplicationError, CastyError, EncodeError, StateVersionError, UsageError
 
 MAX_SKIPPED: Final = 100
 """The maximum number of timers that a replay fires early to reach one stored operation.
@@ -127,6 +128,7 @@ class Request:
         cancels: how often it was asked to end: by the cancellation of its task, and by its deadline.
         is_interrupted: whether the cancellation of its task has done so.
         is_compensation: whether a saga runs it.
+        validate: checks the arguments before the operation is stored, so that no retry or replay does it again.
     """
 
     kind: OperationKind
@@ -140,6 +142,7 @@ class Request:
     cancels: int = 0
     is_interrupted: bool = False
     is_compensation: bool = False
+    validate: Callable[[], None] | None = None
     outcome: OperationWait = field(init=False)
 
 
@@ -619,6 +622,9 @@ class Execution:
         ``at`` is their start time. ``child_id`` derives the id of a child workflow from its number and its call id.
         """
         try:
+            for request in requests:
+                if request.validate is not None:
+                    request.validate()
             stored_forms = [request.arguments.stored_form() for request in requests]
         except CastyError as error:
             self._set_pause(PauseReason(str(error), error))
@@ -633,8 +639,7 @@ class Execution:
                 request.target[0],
                 request.target[1] or child_id(number, journal.next_call_id(new())),
             )
-            upcasters = request.arguments.method.upcaster_counts if request.arguments.method else {}
-            opened.append(new(target, is_compensation=request.is_compensation, upcasters=upcasters))
+            opened.append(new(target, is_compensation=request.is_compensation))
             journal.add_operation(opened[-1], at)
             request.number, self.open[number] = number, request
             if is_retired(opened[-1], self._retired):
@@ -705,7 +710,7 @@ class Execution:
         try:
             return decode(entry.value)
         except CastyError as error:
-            self.refuse(f"{what} cannot be read, so let the annotation allow the stored value: {error}", error)
+            self.refuse(describe_unreadable(what, error), error)
 
     def _error_of(self, number: int, raised: Raised) -> Exception:
         error = decode_error(self._errors, raised)
@@ -743,6 +748,13 @@ class Execution:
                 request.outcome.abort()
             else:
                 request.outcome.set(None)
+
+
+def describe_unreadable(what: str, error: CastyError) -> str:
+    """Return the reason for a pause because of the stored value ``what``."""
+    if isinstance(error, StateVersionError | UnknownTypeNameError):  # these errors name their remedy
+        return f"{what} needs another release: {error}"
+    return f"{what} cannot be read, so let the annotation allow the stored value: {error}"
 
 
 def _names(names: list[str]) -> str:

@@ -24,7 +24,7 @@ from casty_trio._wire.serialization.stored.plain_values import decode_plain
 from casty_trio._wire.serialization.stored.state_codec import encode
 from casty_trio._wire.serialization.types.secret_values import MASK, SECRET_KEY
 from casty_trio._workflows.records import JournalEntry, Operation
-from casty_trio.errors import CastyError
+from casty_trio.errors import CastyError, StateVersionError
 
 MAX_STORED_BYTES: Final = 8 * 1024
 """The size up to which arguments are stored. Larger ones are hashed."""
@@ -87,7 +87,7 @@ class Arguments(NamedTuple):
             if stored.digest:
                 return stored.digest[DIGEST_BYTES:] == digest
             try:
-                earlier = self._decode(self._upcast(stored))
+                earlier = self._decode(stored.arguments)
                 return fingerprint(earlier) == digest or self._only_adds_fields(stored, earlier, values)
             except CastyError:
                 return False
@@ -99,22 +99,22 @@ class Arguments(NamedTuple):
         if stored.digest:
             return "" if stored.digest.startswith(self.key) else "its stored arguments are too large to be shown"
         try:
-            return _difference("", decode_plain(self._upcast(stored) or b"\x80"), decode_plain(self.encoded or b"\x80"))
+            return _difference("", self._plain(stored.arguments), self._plain(self.encoded))
+        except StateVersionError as error:
+            return str(error)
         except (CastyError, TypeError, *MALFORMED):  # the text of the error may contain a secret
             return "its stored arguments cannot be read"
 
-    def _upcast(self, stored: Operation) -> bytes:
-        """Return the arguments of ``stored``, converted by the upcasters that their classes have got since."""
-        method = self.method
-        if method is None or not (method.upcaster_counts and stored.arguments):
-            return stored.arguments
-        parts = _decode_map(stored.arguments).items()
-        return Arguments.of(
-            {name: method.upcast_argument(name, bytes(raw), stored.upcasters.get(name, 0)) for name, raw in parts}
-        ).encoded
+    def _upcast(self, encoded: bytes) -> dict[str, bytes]:
+        """Return the body of each argument, converted by the upcasters that its classes have got since."""
+        parts = {name: bytes(raw) for name, raw in _decode_map(encoded or b"\x80").items()}
+        return parts if self.method is None else self.method.upcast_arguments(parts)
+
+    def _plain(self, encoded: bytes) -> dict[str, Any]:
+        return {name: decode_plain(body) for name, body in self._upcast(encoded).items()}
 
     def _decode(self, encoded: bytes) -> dict[str, Any]:
-        parts = {name: bytes(raw) for name, raw in _decode_map(encoded or b"\x80").items()}
+        parts = self._upcast(encoded)
         method = self.method
         if method is None:
             return parts
@@ -133,7 +133,8 @@ class Arguments(NamedTuple):
         codecs = self.method.parameters
 
         # A field that an upcaster has renamed looks like a new one, but its value counts.
-        upcast = {name for name, count in self.method.upcaster_counts.items() if count > stored.upcasters.get(name, 0)}
+        parts = {name: bytes(raw) for name, raw in _decode_map(stored.arguments or b"\x80").items() if name in values}
+        upcast = {name for name, each in parts.items() if codecs[name].upcast(each) != codecs[name].without_notes(each)}
 
         def plain(name: str, value: object) -> object:
             return _without(decode_plain(codecs[name].encode(value)), set() if name in upcast else added)

@@ -13,6 +13,7 @@ from casty_trio._durable.entities.entity_type import Method
 from casty_trio._wire.serialization.memory_limit import MemoryLimit
 from casty_trio._wire.serialization.protocol_messages import MALFORMED
 from casty_trio._wire.serialization.stored.annotation_codec import AnnotationCodec
+from casty_trio._wire.serialization.stored.class_notes import split_notes
 from casty_trio._wire.serialization.stored.state_codec import StateCodec, encode
 from casty_trio.errors import DecodeError, InvalidCallError
 
@@ -42,10 +43,41 @@ class NamedArguments(AnnotationCodec):
 
     def decode(self, encoded: bytes, *, stored: bool = False, limit: MemoryLimit | None = None) -> Any:
         try:
-            parts = {name: bytes(raw) for name, raw in _decode_map(encoded).items()}
-            return self._method.decode_arguments(parts, stored=stored)
-        except (InvalidCallError, *MALFORMED) as error:
+            return self._method.decode_arguments(_split(encoded), stored=stored)
+        except InvalidCallError as error:
             raise DecodeError(str(error)) from error
+
+    def add_notes(self, body: bytes, *, defaults: bool = False) -> bytes:
+        return _join(self._method.add_notes(_split(body), defaults=defaults))
+
+    def without_notes(self, stored: bytes) -> bytes:
+        return _join({name: split_notes(each)[1] for name, each in _split(stored).items()})
+
+    def upcast(self, stored: bytes) -> bytes:
+        return _join(self._method.upcast_arguments(_split(stored)))
+
+    def load_argument(self, stored: bytes, *, validate: bool = False) -> Any:
+        method = self._method
+        parts = _split(stored)
+        try:
+            bodies = method.upcast_arguments(parts)
+            values = method.decode_arguments(bodies, stored=not validate)
+        except InvalidCallError as error:
+            raise DecodeError(str(error)) from error
+        for name, part in parts.items():
+            method.parameters[name].check_fields(values[name], bodies[name], part)
+        return values
+
+
+def _split(encoded: bytes) -> dict[str, bytes]:
+    try:
+        return {name: bytes(raw) for name, raw in _decode_map(encoded).items()}
+    except MALFORMED as error:
+        raise DecodeError(str(error)) from error
+
+
+def _join(parts: Mapping[str, bytes]) -> bytes:
+    return encode({name: msgspec.Raw(each) for name, each in parts.items()})
 
 
 def orm_advice(value: object) -> str:

@@ -376,6 +376,25 @@ def test_stored_message_of_an_older_version_is_converted(timer: str, monkeypatch
     simulate(scenario, 1)
 
 
+def test_message_with_an_unknown_field_waits_until_the_field_is_declared_as_removed() -> None:
+    """W13"""
+
+    @dataclass(frozen=True)
+    class Note:
+        text: str
+
+    async def scenario(sim: Simulation) -> None:
+        node = Node(sim, diary(lambda ctx, entries, message: (*entries, "handled")))
+        await node.store_unannounced("bob", encode(("diary.Note", 1, {"text": "new", "is_private": True})))
+        for removed in ([], ["is_private"]):
+            type_names.message("diary.Note", removed_fields=removed)(Note)
+            await node.run(sleep(5))
+            assert await node.read("bob") == ["handled"] * len(removed)
+
+    with patch.dict(type_names._named):
+        simulate(scenario, 1)
+
+
 def test_messages_of_a_newer_version_cause_one_warning(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(sim: Simulation) -> None:
         node = Node(sim, diary(lambda ctx, entries, message: (*entries, message)))

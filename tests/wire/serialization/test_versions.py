@@ -205,7 +205,7 @@ class Priced(Event):
     price: Price
 
 
-@pytest.mark.parametrize("stored", [Priced, tuple[Price, ...], dict[str, Price], Event], ids=repr)
+@pytest.mark.parametrize("stored", [Priced, tuple[Priced, ...], dict[str, Priced], Event], ids=repr)
 def test_upcasters_of_a_class_inside_stored_values_cause_one_warning(stored: Any) -> None:
     warnings = list[str]()
     codec = state_codec(warnings.append)

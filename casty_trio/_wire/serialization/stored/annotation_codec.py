@@ -9,9 +9,12 @@ from typing import Any, Final
 
 import msgspec
 
+from casty_trio._base.errors import UnknownTypeNameError
 from casty_trio._wire.serialization.memory_limit import MemoryLimit
+from casty_trio._wire.serialization.stored.class_notes import split_notes
 from casty_trio._wire.serialization.stored.state_codec import StateCodec, encode
 from casty_trio._wire.serialization.stored.unknown_fields import describe_unknown_field
+from casty_trio._wire.serialization.stored.versions import StoredType
 from casty_trio._wire.serialization.types.type_inspection import MAX_CACHED
 from casty_trio._wire.serialization.types.type_names import set_wire_name, wire_name
 from casty_trio.errors import DecodeError, EncodeError
@@ -36,6 +39,8 @@ class AnnotationCodec:
 
     `Codec` works on classes. So the value is put into a class with one field, and the bytes of the field are cut out.
 
+    `encode` and `decode` work on such a *body*. The store gets it through `add_notes`, and `upcast` is the way back.
+
     Parameters:
         codec: the codec of the system. Values may contain only refs that outlive their nodes.
         module: the module of the owner, for errors.
@@ -50,7 +55,18 @@ class AnnotationCodec:
         UnsupportedTypeError: values of this type cannot be sent.
     """
 
-    __slots__ = ("_codec", "_field", "_holder", "_may_change", "_name", "_prefix", "annotation", "is_stored")
+    __slots__ = (
+        "_codec",
+        "_field",
+        "_holder",
+        "_is_type_checked",
+        "_may_change",
+        "_name",
+        "_prefix",
+        "_type",
+        "annotation",
+        "is_stored",
+    )
 
     def __init__(self, codec: StateCodec, module: str, owner: str, field: str, annotation: Any) -> None:
         self.annotation: Any = annotation
@@ -66,6 +82,8 @@ class AnnotationCodec:
         codec.codec.register(self._holder)
         self._may_change = codec.codec.inspector.runs_program_code(annotation)
         self.is_stored: bool = True
+        self._type = StoredType(codec.codec, annotation)
+        self._is_type_checked = False
 
     def encode(self, value: object, *, check: bool = False) -> bytes:
         """Encode a value. With ``check``, it is also checked that it fits the annotation, and comes back the same.
@@ -86,16 +104,59 @@ class AnnotationCodec:
             codec.codec.check_copy(held, self._name, copy)
         return encoded
 
-    def describe_unknown_field(self, encoded: bytes) -> str:
-        """Return a warning about a field of an encoded value that its class lacks; "" if there is no such field."""
-        if self.annotation in (bytes, str, int, float, bool):
-            return ""
+    @property
+    def has_models(self) -> bool:
+        return self._type.has_models
+
+    def add_notes(self, body: bytes, *, defaults: bool = False) -> bytes:
+        """Return the stored form of a body. `load_argument` needs the ``defaults``."""
+        return self._stored_type().add_notes(body, defaults=defaults)
+
+    def without_notes(self, stored: bytes) -> bytes:
+        """Return the body of a stored value as it was written."""
+        return split_notes(stored)[1]
+
+    def upcast(self, stored: bytes) -> bytes:
+        """Return the body of a stored value in the versions of this program. See `StoredType.upcast` for errors."""
+        return self._stored_type().upcast(stored)
+
+    def _stored_type(self) -> StoredType:
+        if not self._is_type_checked:  # values that are only sent need no warning
+            self._is_type_checked = True
+            self._codec.warn_of_nested_upcasters(self._type)
+        return self._type
+
+    def load_argument(self, stored: bytes, *, validate: bool = False) -> Any:
+        """Decode a stored argument.
+
+        Raises:
+            UnknownTypeNameError: it has a field or a class that this release does not know.
+            StateVersionError: it has a newer version.
+            DecodeError: it does not fit the annotation, or is not valid.
+        """
+        body = self.upcast(stored)
+        value = self.decode(body, stored=not validate)
+        self.check_fields(value, body, stored)
+        return value
+
+    def load_result(self, stored: bytes) -> Any:
+        """Decode a stored result without validators. Its work is done, so an unknown field only causes one warning."""
+        body = self.upcast(stored)
+        value = self.decode(body, stored=True)
         try:
-            if self.encode(self.decode(encoded, stored=True)) == encoded:
-                return ""
-        except (DecodeError, EncodeError):  # the code that uses the value reports this error
-            return ""
-        return describe_unknown_field(self._codec, self._name, self._prefix + encoded)
+            self.check_fields(value, body, stored)
+        except UnknownTypeNameError as error:
+            self._codec.warn_once((self._holder, "unknown"), f"the result of {self._holder.__name__} loses a field: {error}")
+        return value
+
+    def check_fields(self, value: object, body: bytes, stored: bytes) -> None:
+        """Raise an `UnknownTypeNameError` if ``value`` lacks a field of ``body``, the result of ``upcast(stored)``."""
+        if self._type.has_fields:
+            defaults = split_notes(stored)[0].defaults
+            if problem := describe_unknown_field(
+                self._codec, self._holder(value), self._name, self._prefix + body, defaults
+            ):
+                raise UnknownTypeNameError(problem)
 
     def encode_unchanged(self, value: object) -> bytes:
         """Encode a value whose receiver checks its type. It is compared with a copy only if decoding could change it.

@@ -8,7 +8,8 @@ import msgspec
 from msgspec.msgpack import Decoder, Encoder, Ext
 
 from casty_trio._wire.serialization.refs import ZONED_TIME
-from casty_trio._wire.serialization.types.type_inspection import Field
+from casty_trio._wire.serialization.types.type_inspection import Field, TypeInfo, TypeKind, declaring_class, runtime_class
+from casty_trio._wire.serialization.types.type_names import wire_name
 from casty_trio._wire.serialization.zoned_times import LateValue, hide_zoned_times, unpack_time
 
 
@@ -37,6 +38,27 @@ def field_keys(cls: Any, fields: tuple[Field, ...], plain: Any) -> dict[str, str
 def tag_key(cls: Any) -> str | None:
     """Return the key of the tag of a msgspec struct, which is the first item in an array. None for a class without a tag."""
     return cls.__struct_config__.tag_field if issubclass(cls, msgspec.Struct) else None
+
+
+def is_array_class(info: TypeInfo) -> bool:
+    """Whether the objects of a data class are encoded as arrays."""
+    return info.cls.__struct_config__.array_like if issubclass(info.cls, msgspec.Struct) else issubclass(info.cls, tuple)
+
+
+def has_shape(member: TypeInfo, plain: Any) -> bool:
+    """Whether values of a union's ``member`` are encoded in the same form as ``plain``: as a map, or as an array.
+
+    In a union that is encoded without class names, this identifies the member.
+    """
+    if member.kind is TypeKind.DATA:
+        return is_array_class(member) != is_map(plain)
+    return member.kind in ((TypeKind.DICT,) if is_map(plain) else (TypeKind.ITEMS, TypeKind.ROW))
+
+
+def tag_of(member: TypeInfo) -> str | None:
+    """Return the class name with which the values of a union's ``member`` are encoded."""
+    cls = declaring_class(member) if member.kind is TypeKind.DATA else runtime_class(member.annotation)
+    return wire_name(cls) if isinstance(cls, type) else None
 
 
 class _EncodedRef:

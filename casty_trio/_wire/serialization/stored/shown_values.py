@@ -18,6 +18,8 @@ from casty_trio.errors import DecodeError
 
 DAMAGED: Final = (DecodeError, TypeError, *MALFORMED)
 
+_NOTES: Final = "(notes)"
+
 
 def shown_value(encoded: bytes, max_bytes: int) -> object:
     """Return a value as JSON data. A larger or damaged one is replaced by a string with its size."""
@@ -28,6 +30,8 @@ def shown_value(encoded: bytes, max_bytes: int) -> object:
 
 
 def _show_extension(code: int, payload: memoryview) -> str:
+    if code == refs.CLASS_NOTES:
+        return _NOTES
     if code == refs.ZONED_TIME:
         time = unpack_time(payload)
         return time.isoformat() + (f"[{time.tzinfo.key}]" if isinstance(time.tzinfo, ZoneInfo) else "")
@@ -52,5 +56,6 @@ def masked_json(value: object) -> object:
             return MASK
         return {key if isinstance(key, str) else json.dumps(masked_json(key)): masked_json(fields[key]) for key in fields}
     if type(value) is list or type(value) is tuple:
-        return [masked_json(part) for part in cast("list[object]", value)]
+        parts = cast("list[object]", value)
+        return masked_json(parts[-1]) if parts and parts[0] is _NOTES else [masked_json(part) for part in parts]
     return value if value is None or isinstance(value, str | int | float) else msgspec.to_builtins(value)

@@ -3,6 +3,8 @@
 A stored value is the MessagePack array ``[name, version, body]``. Name and body are those of the wire, so a state may
 contain what a message may contain. The version is 1 plus the number of ``upcasters`` that `message` has given to the class.
 
+The body of a message, and that of a list, tuple, set or dict, may have `ClassNotes`.
+
 A message that belongs to a trace has its `TraceContext` as a fourth item.
 
 If a class gets a new field, older values are read with the default of the field. Without a default, decoding them fails
@@ -16,20 +18,20 @@ from typing import Any, Final, TypeAlias, cast
 
 import msgspec
 
-from casty_trio._base.failures import describe_error
 from casty_trio._base.refs.ref import ActorRef
 from casty_trio._base.refs.traced_message import bare_message, split_context, with_context
 from casty_trio._wire.serialization.codec import Codec
 from casty_trio._wire.serialization.protocol_messages import MALFORMED
 from casty_trio._wire.serialization.refs import RefReader
-from casty_trio._wire.serialization.stored.plain_values import decode_plain, encode_plain
+from casty_trio._wire.serialization.stored.class_notes import ClassNotes, join_notes, split_notes
+from casty_trio._wire.serialization.stored.versions import CONTAINERS, StoredType, upcast_object
 from casty_trio._wire.serialization.types.encoding_errors import container_advice, name_of
 from casty_trio._wire.serialization.types.field_defaults import refuse_shared_containers
 from casty_trio._wire.serialization.types.immutable_collections import as_builtin
 from casty_trio._wire.serialization.types.message_types import union_members
 from casty_trio._wire.serialization.types.type_inspection import TypeKind, class_of, runtime_class
-from casty_trio._wire.serialization.types.type_names import Upcaster, named_class, upcasters_of, wire_name
-from casty_trio.errors import CastyError, DecodeError, EncodeError, MessageTooLargeError, StateVersionError
+from casty_trio._wire.serialization.types.type_names import named_class, upcasters_of, wire_name
+from casty_trio.errors import CastyError, DecodeError, EncodeError, MessageTooLargeError
 
 RefEncoder: TypeAlias = Callable[[ActorRef[Any]], tuple[int, bytes] | None]
 
@@ -109,6 +111,7 @@ class StateCodec:
         self._for_readers: dict[type, bool] = {}  # the same for `register_for_readers`
         self._checked_states: set[tuple[Any, ...]] = set()
         self._fingerprints: dict[tuple[Any, ...], bytes] = {}
+        self._stored_types: dict[type, StoredType] = {}
         self._foreign = foreign
         self._warn = warn
         self._warned: set[Hashable] = set()
@@ -121,7 +124,7 @@ class StateCodec:
         if not self._declared.get(types):
             self._declared[types] = self.codec.register(*types)
         if not is_repeated:
-            self._warn_of_nested_upcasters(types)
+            self.warn_of_nested_upcasters(*(StoredType(self.codec, each) for each in types))
 
     def register_for_readers(self, cls: type) -> None:
         """Allow whole values of a class that their readers name, such as events. Fields of any type do not admit it."""
@@ -129,7 +132,7 @@ class StateCodec:
         if not self._for_readers.get(cls):
             self._for_readers[cls] = self.codec.registry.register([cls], declares=False)
         if not is_repeated:
-            self._warn_of_nested_upcasters((cls,))
+            self.warn_of_nested_upcasters(self._stored_type(cls))
 
     def check_state_types(self, *types: Any) -> None:
         """Raise an `UnsupportedTypeError` if all states would share a container of a class. Repeated calls cost little."""
@@ -140,8 +143,9 @@ class StateCodec:
                         refuse_shared_containers(info.cls)
             self._checked_states.add(types)
 
-    def _warn_of_nested_upcasters(self, types: tuple[Any, ...]) -> None:
-        for cls, stored in self.codec.registry.nested_classes(types).items():
+    def warn_of_nested_upcasters(self, *types: StoredType) -> None:
+        outermost = [info.annotation for each in types for info in each.outermost]
+        for cls, stored in self.codec.registry.nested_classes(outermost).items():
             if isinstance(cls, type) and upcasters_of(cls):
                 self.warn_once(
                     (cls, "upcasters"),
@@ -221,6 +225,11 @@ class StateCodec:
         stored, copy = self.encode_with_copy(content)
         if len(stored) > self.codec.memory_limit.unchecked:
             self.codec.memory_limit.check_value(name_of(class_of(content)), copy, MessageTooLargeError)
+        # The library's own messages only carry the program's values, which have their own notes.
+        name, version, body = decode_row(stored)
+        cls = self.codec.registry.by_name[name].cls
+        if not cls.__module__.startswith("casty_trio.") and (defaults := self._stored_type(cls).default_hashes):
+            stored = encode((name, version, msgspec.Raw(join_notes(ClassNotes(defaults=defaults), bytes(body)))))
         return stored if context is None else encode((*decode_row(stored), context))
 
     def decode_message(self, stored: bytes) -> Any:
@@ -235,7 +244,11 @@ class StateCodec:
         return self.codec.encode(value, self.write_lasting_ref, stored=not self._foreign)
 
     def _row(self, name: str, body: bytes) -> bytes:
-        return encode((name, 1 + len(self._upcasters(name)), msgspec.Raw(body)))
+        # Use this system's class: after a reload of its module, a newer class with this name may have other upcasters.
+        cls = self.codec.registry.class_named(name) or object
+        if cls in CONTAINERS:
+            body = self._stored_type(cls).add_notes(body)
+        return encode((name, 1 + len(upcasters_of(cls)), msgspec.Raw(body)))
 
     def decode(self, stored: bytes, expected: Any = None) -> Any:
         """Decode a state or an event.
@@ -255,21 +268,16 @@ class StateCodec:
         name, version, body = decode_row(stored)
         if expected is not None and self.codec.registry.class_named(name) is None:
             name = _name_after_move(name, expected)
-        upcasters = self._upcasters(name)
-        if version > 1 + len(upcasters) and self.codec.registry.class_named(name) is not None:
-            raise StateVersionError(
-                f"{name} was stored in version {version}, and this program knows {1 + len(upcasters)}: "
-                "update this node before others store the new version, and never remove an upcaster"
-            )
-        if version <= len(upcasters):
-            return name, apply_upcasters(name, bytes(body), upcasters, version)
-        return name, bytes(body)
-
-    def _upcasters(self, name: str) -> tuple[Upcaster, ...]:
-        """Return the upcasters of the class that this system has registered under the wire name ``name``; () if unknown."""
-        # Use this system's class: after a reload of its module, a newer class with this name may have other upcasters.
         cls = self.codec.registry.class_named(name)
-        return () if cls is None else upcasters_of(cls)
+        if cls is None:  # decoding reports that
+            return name, bytes(body)
+        bare = self._stored_type(cls).upcast(bytes(body)) if cls in CONTAINERS else split_notes(bytes(body))[1]
+        return name, upcast_object(name, upcasters_of(cls), bare, version)
+
+    def _stored_type(self, cls: type) -> StoredType:
+        if cls not in self._stored_types:
+            self._stored_types[cls] = StoredType(self.codec, cls)
+        return self._stored_types[cls]
 
     def comparable(self, stored: bytes) -> Hashable:
         """Return a key by which encoded items of a set are compared: the decoded item, or its bytes if decoding fails.
@@ -292,24 +300,3 @@ class StateCodec:
                 "singleton, or an id"
             )
         return written
-
-
-def apply_upcasters(name: str, body: bytes, upcasters: tuple[Upcaster, ...], version: int) -> bytes:
-    """Convert the encoded fields of the class ``name`` from ``version`` to the newest. Raises `DecodeError` on failure."""
-    try:
-        fields = decode_plain(body)
-    except (*MALFORMED, TypeError) as error:  # also a map as the key of a map
-        raise DecodeError(f"a stored state is damaged: {error}") from error
-    for number, upcast in enumerate(upcasters[version - 1 :], version):
-        try:
-            fields = upcast(fields)
-        except Exception as error:
-            raise DecodeError(
-                f"{name}: the upcaster from version {number} to {number + 1} failed with {describe_error(error)}"
-            ) from error
-        if fields is None:
-            raise DecodeError(f"{name}: the upcaster from version {number} to {number + 1} returned None: return the fields")
-    try:
-        return encode_plain(fields)
-    except Exception as error:  # an upcaster may return anything
-        raise DecodeError(f"{name}: the result of its upcasters cannot be encoded: {describe_error(error)}") from error

@@ -22,18 +22,29 @@ The values that hooks of the user's converter encode are not examined: their for
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Hashable, Iterable
+from collections.abc import Collection, Hashable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, TypeAlias
 
 import msgspec
 
+from casty_trio._base.errors import UnknownTypeNameError
 from casty_trio._base.failures import escaped
-from casty_trio._wire.serialization.stored.plain_values import decode_plain, encode_plain, field_keys, is_map, tag_key
+from casty_trio._wire.serialization.stored.class_notes import default_hash, join_notes, split_notes
+from casty_trio._wire.serialization.stored.plain_values import (
+    decode_plain,
+    encode_plain,
+    field_keys,
+    has_shape,
+    is_map,
+    tag_key,
+    tag_of,
+)
 from casty_trio._wire.serialization.stored.state_codec import StateCodec, decode_row, encode
 from casty_trio._wire.serialization.types.encoding_errors import name_of
 from casty_trio._wire.serialization.types.pydantic_models import EXTRA, UNSET, generic_origin, is_model
-from casty_trio._wire.serialization.types.type_inspection import TypeInfo, TypeKind, declaring_class, runtime_class
+from casty_trio._wire.serialization.types.type_inspection import TypeInfo, TypeKind, declaring_class
 from casty_trio._wire.serialization.types.type_names import removed_fields_of, wire_name
 from casty_trio.errors import EncodeError
 
@@ -71,12 +82,13 @@ class UnknownFields:
         Raises:
             EncodeError: it is not clear to which object a field belongs. The message names the field and the remedy.
         """
-        name, version, body = decode_row(encoded)
+        name, version, stored = decode_row(encoded)
+        notes, body = split_notes(bytes(stored))
         plain = decode_plain(body)
         successors = _ObjectFinder(self._codec, self._ignored).find(name, plain)
         for old, new in _match(self._objects, successors):
             _copy_unknown(old, new)
-        return encode((name, version, msgspec.Raw(encode_plain(plain))))
+        return encode((name, version, msgspec.Raw(join_notes(notes, encode_plain(plain)))))
 
 
 def find_unknown_fields(codec: StateCodec, stored: bytes, expected: Any = None) -> UnknownFields | None:
@@ -98,10 +110,26 @@ def find_unknown_fields(codec: StateCodec, stored: bytes, expected: Any = None) 
     return UnknownFields(codec, _ObjectFinder(codec, ignored).find(name, plain) if ignored else objects, ignored)
 
 
-def describe_unknown_field(codec: StateCodec, name: str, body: bytes) -> str:
-    """Return a warning about a field in an encoded body that its class lacks; "" if there is no such field."""
-    objects = _ObjectFinder(codec, frozenset()).find(name, decode_plain(body))
-    return next((f"{_describe(each)}. {_remedy(each)}" for each in objects if each.unknown), "")
+def describe_unknown_field(codec: StateCodec, value: object, name: str, body: bytes, defaults: Collection[bytes]) -> str:
+    """Describe a field that was dropped when ``value`` was decoded from ``name`` and ``body``; "" if there is none.
+
+    A field does not count if its value is among ``defaults``, the `ClassNotes.defaults` of the writer.
+    """
+    with suppress(EncodeError):
+        if codec.codec.encode(value, codec.write_lasting_ref, stored=True)[1] == body:  # much faster than the search
+            return ""
+    for each in _ObjectFinder(codec, frozenset()).find(name, decode_plain(body)):
+        each.unknown = {key: item for key, item in each.unknown.items() if default_hash(each.cls, key, item) not in defaults}
+        if each.unknown:
+            return f"{_describe(each)}. {_remedy(each)}"
+    return ""
+
+
+def check_message_fields(codec: StateCodec, message: object, stored: bytes) -> None:
+    """Raise an `UnknownTypeNameError` if a field was dropped when ``message`` was decoded from ``stored``."""
+    notes, _ = split_notes(bytes(decode_row(stored)[2]))
+    if problem := describe_unknown_field(codec, message, *codec.upcast(stored), notes.defaults):
+        raise UnknownTypeNameError(problem)
 
 
 class _ObjectFinder:
@@ -160,11 +188,11 @@ class _ObjectFinder:
             case TypeKind.OPTIONAL | TypeKind.WRAPPED:
                 return self._visit(info.parts[0], plain, None)
             case TypeKind.PLAIN_UNION if self._codec.inspector.native(info.annotation):
-                member = next(part for part in info.parts if _has_shape(self._info(part), plain))
+                member = next(part for part in info.parts if has_shape(self._info(part), plain))
                 return self._visit(member, plain, None)
             case TypeKind.PLAIN_UNION | TypeKind.UNION | TypeKind.OPEN:
                 name, body = plain
-                members = [part for part in info.parts if _tag_of(self._info(part)) == name]
+                members = [part for part in info.parts if tag_of(self._info(part)) == name]
                 return name, self._visit(members[0] if members else self._codec.registry.class_named(name), body, None)
             case _:
                 return encode_plain(plain)
@@ -204,23 +232,6 @@ class _ObjectFinder:
         unknown = {key: value for key, value in values.items() if key not in removed_fields_of(cls)}
         self._objects.append(_Object(cls, plain, unknown, frozenset(content)))  # a frozenset keeps its hash
         return self._objects[-1].content
-
-
-def _has_shape(member: TypeInfo, plain: Any) -> bool:
-    """Whether values of a union's ``member`` are encoded in the same form as ``plain``: as a map, or as an array.
-
-    In a union that is encoded without class names, this identifies the member.
-    """
-    if member.kind is TypeKind.DATA:
-        is_struct = issubclass(member.cls, msgspec.Struct)
-        is_array = member.cls.__struct_config__.array_like if is_struct else issubclass(member.cls, tuple)
-        return is_array != is_map(plain)
-    return member.kind in ((TypeKind.DICT,) if is_map(plain) else (TypeKind.ITEMS, TypeKind.ROW))
-
-
-def _tag_of(member: TypeInfo) -> str | None:
-    cls = declaring_class(member) if member.kind is TypeKind.DATA else runtime_class(member.annotation)
-    return wire_name(cls) if isinstance(cls, type) else None
 
 
 def _may_omit_fields(info: TypeInfo) -> bool:

@@ -101,11 +101,14 @@ def model_record(model: Any) -> dict[str, Any]:
 def restore_model(cls: Any, record: dict[str, Any]) -> Any:
     """Create a pydantic model from the dict that `model_record` has returned, without running validators.
 
-    Fields that were added to the class since then get their defaults.
+    Fields that were added to the class since then get the extra value of their name, or else their defaults.
     """
     values: dict[str, Any] = {}
     for name, field in cls.__pydantic_fields__.items():
         if name in record:
+            values[name] = record[name]
+        elif EXTRA in record and (keys := [key for key in (input_name(cls, name), name) if key in record[EXTRA]]):
+            record[name] = _parse_extra(cls, name, record[EXTRA].pop(keys[0]))
             values[name] = record[name]
         else:
             values[name] = field.get_default(call_default_factory=True, validated_data=values)
@@ -123,6 +126,17 @@ def restore_model(cls: Any, record: dict[str, Any]) -> Any:
     if cls.__private_attributes__:
         _restore_private(model, {name: record[name] for name in cls.__private_attributes__ if name in record})
     return model
+
+
+def _parse_extra(cls: Any, name: str, value: object) -> Any:
+    """Convert an extra value, which is raw input, to the type of the field that has got its name."""
+    pydantic = import_module("pydantic")
+    try:
+        return pydantic.TypeAdapter(cls.__pydantic_fields__[name].annotation).validate_python(value)
+    except pydantic.ValidationError:  # it shows the value, which may be a secret
+        raise ValueError(
+            f"{name_of(cls, name)} does not allow the extra value of its name: widen its type, or add an upcaster"
+        ) from None
 
 
 def parse_model(cls: Any, values: Any) -> Any:

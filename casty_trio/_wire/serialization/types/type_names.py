@@ -48,6 +48,9 @@ BUILTINS: dict[type, str] = {
 _named: dict[str, type] = {}
 
 
+VERSIONED_NAMES: set[bytes] = set()
+"""The wire names of all classes with upcasters, in UTF-8."""
+
 Upcaster = Callable[[Any], Any]
 """Converts the plain fields of one version of a stored class to those of the next version."""
 
@@ -59,11 +62,12 @@ def message(name: str, *, upcasters: Sequence[Upcaster] = (), removed_fields: Se
 
     Parameters:
         name: 1 to 200 printable characters, unique in the program.
-        upcasters: for classes that durable actors store: functions that convert the fields of older versions, in most cases
+        upcasters: for classes whose values are stored: functions that convert the fields of older versions, in most cases
             a dict. The first one converts version 1 to 2, the next one 2 to 3, and so on. New fields with a default need no
             upcaster. Messages and replies between running programs are not converted, nor are values inside another class.
         removed_fields: the names of fields that the class had before. The next change of a stored state deletes their
             values, also if the class is inside the state. Other fields that the class does not have are kept.
+            Jobs, workflows, tells and timers ignore the removed fields, and wait for a release that knows any other.
 
     Raises:
         UnsupportedTypeError: the name is not allowed, another class has it, or ``removed_fields`` is no list of names. If
@@ -97,6 +101,8 @@ def message(name: str, *, upcasters: Sequence[Upcaster] = (), removed_fields: Se
         setattr(cls, _UPCASTERS, tuple(upcasters))
         setattr(cls, _REMOVED, frozenset(removed_fields))
         _named[name] = cls
+        if upcasters:
+            VERSIONED_NAMES.add(name.encode())
         return cls
 
     return give

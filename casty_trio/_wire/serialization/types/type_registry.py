@@ -147,6 +147,15 @@ class TypeRegistry:
             found.pop(info.cls, None)
         return found
 
+    def possible_types(self, annotation: Any) -> list[TypeInfo]:
+        """Return the types inside a registered type, including the registered subclasses of its base classes."""
+        found = list(self._inspector.reach(annotation))
+        for info in found:  # the loop appends to the list
+            for cls in self._related_types(info) if info.kind is TypeKind.OPEN else ():
+                if cls in self.by_class:
+                    found += [part for part in self._inspector.reach(cls) if part not in found]
+        return found
+
     def field_keys(self, annotation: Any) -> set[str]:
         """Return the names on the wire of all fields in the classes of a registered type."""
         parts = self._inspector.reach(annotation)

@@ -1,0 +1,207 @@
+"""Gives stored values the versions of their classes, and converts older versions (W13).
+
+Only the *outermost* classes of a value have a version: its own class, or those in its lists, tuples, dicts and unions. Their
+upcasters convert the classes inside them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import cached_property
+from typing import Any, Final, get_origin
+
+from casty_trio._base.failures import describe_error, escaped
+from casty_trio._wire.serialization.codec import Codec
+from casty_trio._wire.serialization.protocol_messages import MALFORMED
+from casty_trio._wire.serialization.stored.class_notes import ClassNotes, default_hash, join_notes, split_notes
+from casty_trio._wire.serialization.stored.plain_values import (
+    decode_plain,
+    encode_plain,
+    has_shape,
+    is_array_class,
+    is_map,
+    tag_key,
+    tag_of,
+)
+from casty_trio._wire.serialization.types.field_defaults import defaults_of
+from casty_trio._wire.serialization.types.pydantic_models import generic_origin, is_model
+from casty_trio._wire.serialization.types.type_inspection import (
+    HOLDERS,
+    TypeInfo,
+    TypeKind,
+    class_of,
+    declaring_class,
+    runtime_class,
+)
+from casty_trio._wire.serialization.types.type_names import VERSIONED_NAMES, Upcaster, named_class, upcasters_of, wire_name
+from casty_trio.errors import DecodeError, StateVersionError
+
+CONTAINERS: Final[tuple[type, ...]] = (list, tuple, set, frozenset, dict)
+
+_TRANSPARENT: Final = {*HOLDERS, TypeKind.UNION, TypeKind.PLAIN_UNION, TypeKind.WRAPPED}
+_CLASSES: Final = {TypeKind.DATA, TypeKind.CUSTOM, TypeKind.ENUM}
+
+
+class StoredType:
+    """Writes and reads the `ClassNotes` for the encoded values of one registered annotation.
+
+    Attributes:
+        outermost: the types of the values that are inside no class.
+        has_fields: whether a value may contain an object of a data class.
+        has_models: whether a value may contain a pydantic model, which has validators.
+    """
+
+    def __init__(self, codec: Codec, annotation: Any) -> None:
+        self._codec = codec
+        self._annotation = annotation
+        self._info = codec.inspector.info
+        found = [self._info(annotation)]
+        for info in found:  # the loop appends to the list
+            if info.kind in _TRANSPARENT:
+                found += [part for part in map(self._info, info.parts) if part not in found]
+        self.outermost: list[TypeInfo] = [info for info in found if info.kind not in _TRANSPARENT]
+        self._is_open = any(info.kind is TypeKind.OPEN for info in self.outermost)
+        self._has_upcasters = any(upcasters_of(_stored_class(info)) for info in self.outermost if info.kind in _CLASSES)
+        parts = codec.inspector.reach(annotation)
+        self.has_fields: bool = any(info.kind in (TypeKind.DATA, TypeKind.OPEN) for info in parts)
+        self.has_models: bool = any(info.kind is TypeKind.OPEN or is_model(info.cls) for info in parts)
+
+    def add_notes(self, body: bytes, *, defaults: bool = False) -> bytes:
+        """Return the stored form of an encoded value. With ``defaults``, it also has the `default_hashes`."""
+        versions: dict[str, int] = {}
+
+        def note(cls: type, plain: object) -> object:
+            if upcasters := upcasters_of(cls):
+                versions[wire_name(cls)] = 1 + len(upcasters)
+            return plain
+
+        if self._may_have_upcasters(body):
+            self._convert(self._annotation, decode_plain(body), note)
+        return join_notes(ClassNotes(versions, self.default_hashes if defaults else ()), body)
+
+    def upcast(self, stored: bytes) -> bytes:
+        """Return the body of a stored value, in the versions of this program.
+
+        Raises:
+            StateVersionError: a newer version of the program has stored it.
+            DecodeError: an upcaster fails, or the value does not fit the annotation.
+        """
+        notes, body = split_notes(stored)
+        if not (notes.versions or self._may_have_upcasters(body)):
+            return body
+        current: dict[str, int] = {}
+
+        def convert(cls: type, plain: object) -> object:
+            name = wire_name(cls)
+            if upcasters := upcasters_of(cls):
+                current[name] = 1 + len(upcasters)
+            return _upcast_fields(name, upcasters, plain, notes.versions.get(name, 1))
+
+        try:
+            converted = self._convert(self._annotation, decode_plain(body), convert)
+        except (*MALFORMED, TypeError, ValueError, LookupError) as error:
+            if isinstance(error, DecodeError):
+                raise
+            raise DecodeError("a stored value does not have the form of its annotation") from error
+        for name in notes.versions.keys() - current.keys():
+            raise StateVersionError(
+                f"{escaped(name)} was stored in version {notes.versions[name]}, and this program expects a class with "
+                "another name there: update this node, and keep the name in @message"
+            )
+        return body if current == notes.versions else _encode_converted(", ".join(current), converted)
+
+    @cached_property
+    def default_hashes(self) -> tuple[bytes, ...]:
+        """The hashes of the defaults in all classes of the type. They need no look at a value, so a write costs little."""
+        parts = self._codec.registry.possible_types(self._annotation)
+        return tuple(sorted({each for info in parts if info.kind is TypeKind.DATA for each in self._hash_defaults(info)}))
+
+    def _hash_defaults(self, info: TypeInfo) -> Iterator[bytes]:
+        cls = _stored_class(info)
+        defaults = defaults_of(cls)
+        for position, field in enumerate(info.fields, tag_key(cls) is not None):
+            default = defaults.get(field.name)
+            # Any other factory may have an effect, or generate data.
+            if default is not None and (get_origin(default.factory) or default.factory) in (None, *CONTAINERS):
+                with suppress(Exception):  # a default need not fit its annotation, and hooks may raise anything
+                    plain = decode_plain(self._codec.encode_field(field.annotation, default.make()))
+                    yield default_hash(cls, position if is_array_class(info) else field.key, plain)
+
+    def _may_have_upcasters(self, body: bytes) -> bool:
+        # Where any class is allowed, the body contains its name. The copy allows imports in other threads.
+        return self._has_upcasters or (self._is_open and any(map(body.__contains__, tuple(VERSIONED_NAMES))))
+
+    def _convert(self, annotation: Any, plain: Any, convert: Callable[[type, Any], object]) -> object:
+        """Copy a plain value, and replace each outermost object by ``convert(its class, its fields)``."""
+        info = self._info(annotation)
+        parts = info.parts
+
+        def visit(part: Any, item: object) -> object:
+            return self._convert(part, item, convert)
+
+        match info.kind:
+            case kind if kind in _CLASSES:
+                return convert(_stored_class(info), plain)
+            case TypeKind.OPTIONAL | TypeKind.WRAPPED:
+                return None if plain is None else visit(parts[0], plain)
+            case _ if class_of(plain) not in CONTAINERS:
+                return plain
+            case TypeKind.ITEMS if not is_map(plain):
+                return tuple([visit(parts[0], item) for item in plain])
+            case TypeKind.ROW if not is_map(plain):
+                return tuple([visit(part, item) for part, item in zip(parts, plain, strict=True)])
+            case TypeKind.DICT:
+                pairs = plain.items() if is_map(plain) else plain
+                converted = [(visit(parts[0], key), visit(parts[1], item)) for key, item in pairs]
+                return dict(converted) if is_map(plain) else converted
+            case TypeKind.PLAIN_UNION if self._codec.inspector.native(info.annotation):
+                return next((visit(part, plain) for part in parts if has_shape(self._info(part), plain)), plain)
+            case TypeKind.PLAIN_UNION | TypeKind.UNION | TypeKind.OPEN if not is_map(plain):
+                name, body = plain
+                members = [part for part in parts if tag_of(self._info(part)) == name]
+                member = members[0] if members else self._codec.registry.class_named(name) or named_class(name)
+                return plain if member is None else (name, visit(member, body))
+            case _:
+                return plain
+
+
+def _stored_class(info: TypeInfo) -> Any:
+    cls = declaring_class(info) if info.kind is TypeKind.DATA else runtime_class(info.annotation)
+    return generic_origin(cls) if isinstance(cls, type) else object
+
+
+def upcast_object(name: str, upcasters: tuple[Upcaster, ...], body: bytes, version: int) -> bytes:
+    """Convert the encoded fields of one object from ``version`` to that of its class. See `StoredType.upcast` for errors."""
+    if version == 1 + len(upcasters):
+        return body
+    try:
+        fields = decode_plain(body)
+    except (*MALFORMED, TypeError) as error:  # also a map as the key of a map
+        raise DecodeError(f"a stored state is damaged: {error}") from error
+    return _encode_converted(name, _upcast_fields(name, upcasters, fields, version))
+
+
+def _upcast_fields(name: str, upcasters: tuple[Upcaster, ...], fields: object, version: int) -> object:
+    if version > 1 + len(upcasters):
+        raise StateVersionError(
+            f"{name} was stored in version {version}, and this program knows {1 + len(upcasters)}: "
+            "update this node before others store the new version, and never remove an upcaster"
+        )
+    for number, upcast in enumerate(upcasters[version - 1 :], version):
+        try:
+            fields = upcast(fields)
+        except Exception as error:
+            raise DecodeError(
+                f"{name}: the upcaster from version {number} to {number + 1} failed with {describe_error(error)}"
+            ) from error
+        if fields is None:
+            raise DecodeError(f"{name}: the upcaster from version {number} to {number + 1} returned None: return the fields")
+    return fields
+
+
+def _encode_converted(name: str, plain: object) -> bytes:
+    try:
+        return encode_plain(plain)
+    except Exception as error:  # an upcaster may return anything
+        raise DecodeError(f"{name}: the result of its upcasters cannot be encoded: {describe_error(error)}") from error
