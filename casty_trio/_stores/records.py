@@ -224,7 +224,7 @@ class StateCommit(msgspec.Struct, frozen=True):
             the timers, the messages that are set aside, and the other messages up to this position. Earlier replies stay,
             so that their asks are not handled again. Of a long history, the commit may delete only the first 1 000 events:
             `StateStore.remove_empty` then deletes the others. If the store has projections, the commit only hides the
-            events, and that method deletes those that all projections have passed.
+            events, and that method deletes them when all projections have passed the last one.
             The state, events and messages of the same commit are kept.
         index: names and values of the fields by which `StateStore.find` finds ``state``. They replace all previous ones,
             unless ``state_revision`` is -1. A name contains no white space, and a value has at most 16 bytes.

@@ -177,8 +177,9 @@ PROJECTION_ROWS: Final = f"FROM casty_entity WHERE kind = '{PROJECTIONS}' AND st
 ERASED_NOW: Final = literal(f"(CASE WHEN EXISTS (SELECT 1 {PROJECTION_ROWS}) THEN 0 ELSE {MAX_ERASED} END)")
 """The number of an actor's events that its deletion removes in the same transaction. Projections have to pass them first.
 
-``casty_erasure`` has `StoredHistory.deleted` for each actor that has lost events. Its column ``first_left`` is the position
-of the first such event that is still stored, or 0.
+``casty_erasure`` has `StoredHistory.deleted` for each actor that has lost events. Its column ``last_left`` is the position
+at which a deleted history ends that is still stored, or 0. A further deletion keeps that position. Otherwise, projections
+might never reach it for an actor that is deleted all the time.
 """
 
 HISTORY: Final = f"""
@@ -205,15 +206,18 @@ IS_ERASED: Final = "v.kind = x.kind AND v.id = x.id AND v.revision <= x.revision
 # Unlike an UPDATE, this locks the rows in the same order as commits do. If the revision differs, the actor was deleted
 # again, and this statement may not see its latest events.
 ADVANCE_ERASURES: Final = f"""
-INSERT INTO casty_erasure AS stored (kind, id, revision, first_left)
-SELECT kind, id, revision, coalesce((SELECT position FROM casty_event v WHERE {IS_ERASED} ORDER BY v.revision LIMIT 1), 0)
+INSERT INTO casty_erasure AS stored (kind, id, revision, last_left)
+SELECT kind, id, revision, CASE
+    WHEN (SELECT position FROM casty_event v WHERE {IS_ERASED} ORDER BY v.revision LIMIT 1) <= x.last_left THEN x.last_left
+    ELSE coalesce((SELECT position FROM casty_event v WHERE {IS_ERASED} ORDER BY v.revision DESC LIMIT 1), 0)
+END
 FROM ({{erasures}}) AS x ORDER BY kind, id
-ON CONFLICT (kind, id) DO UPDATE SET first_left = excluded.first_left
-WHERE stored.revision = excluded.revision AND stored.first_left <> excluded.first_left RETURNING 1
+ON CONFLICT (kind, id) DO UPDATE SET last_left = excluded.last_left
+WHERE stored.revision = excluded.revision AND stored.last_left <> excluded.last_left RETURNING 1
 """
-"""Updates ``first_left`` of some erasures, and returns a row for each one that has changed."""
+"""Updates ``last_left`` of some erasures, and returns a row for each one that has changed."""
 
-FIRST_LEFT: Final = "SELECT first_left FROM casty_erasure WHERE first_left > 0 ORDER BY first_left LIMIT 1"
+NEXT_ERASURE: Final = "SELECT last_left FROM casty_erasure WHERE last_left > 0 ORDER BY last_left LIMIT 1"
 
 IS_MOVED: Final = "NOT EXISTS (SELECT 1 FROM casty_entity WHERE kind = '' AND id = %(actor)s)"
 
@@ -530,7 +534,7 @@ class SqlStore(StateStore):
         return await self._projections_before(rows[0][0]) if rows else []
 
     async def projections_delaying_erasure(self, at: float) -> list[str]:
-        rows = await self._execute(f"SELECT position FROM casty_event WHERE position = ({FIRST_LEFT}) AND at <= ?", at)
+        rows = await self._execute(f"SELECT position FROM casty_event WHERE position = ({NEXT_ERASURE}) AND at <= ?", at)
         return await self._projections_before(rows[0][0]) if rows else []
 
     async def _projections_before(self, position: int) -> list[str]:
@@ -541,22 +545,23 @@ class SqlStore(StateStore):
         return {name: progress.position for name, *row in rows if (progress := decode_record(StoredState(*row), Progress))}
 
     async def _erase_passed_events(self) -> None:
-        """Delete the remaining events of deleted actors, as far as all projections have passed them."""
-        if await self._execute(FIRST_LEFT):
+        """Delete the histories of deleted actors that all projections have passed completely."""
+        if await self._execute(NEXT_ERASURE):
             passed = min((await self._projection_positions()).values(), default=LAST_POSITION)
-            await self._erase_events("first_left > 0 AND first_left <= ? ORDER BY first_left", passed, until=passed)
+            await self._erase_events("last_left > 0 AND last_left <= ? ORDER BY last_left", passed)
 
     async def _erase_events_of(self, kind: str, entity_id: str) -> None:
         """Delete the remaining events of one deleted actor, without waiting for projections."""
-        await self._erase_events("kind = ? AND id = ? AND first_left <> 0", kind, entity_id, until=LAST_POSITION)
+        await self._erase_events("kind = ? AND id = ? AND last_left <> 0", kind, entity_id)
 
-    async def _erase_events(self, selection: LiteralString, *arguments: object, until: int) -> None:
-        """Delete the events of the selected rows of ``casty_erasure`` up to a position, in small transactions."""
-        erasures = literal(f"SELECT kind, id, revision FROM casty_erasure WHERE {selection} LIMIT {MAX_ERASED}")
+    async def _erase_events(self, selection: LiteralString, *arguments: object) -> None:
+        """Delete the events of the selected rows of ``casty_erasure`` up to ``last_left``, in small transactions."""
+        erasures = literal(f"SELECT kind, id, revision, last_left FROM casty_erasure WHERE {selection} LIMIT {MAX_ERASED}")
         # The `+ 0` keeps the database from reading all events in the order of their positions.
-        events = f"SELECT position FROM ({erasures}) AS x CROSS JOIN casty_event v WHERE {IS_ERASED} AND position + 0 <= ?"
+        is_due = f"{IS_ERASED} AND position + 0 <= last_left"
+        events = f"SELECT position FROM ({erasures}) AS x CROSS JOIN casty_event v WHERE {is_due}"
         while await self._execute(erasures, *arguments):
-            rows = await self._execute(f"{events} LIMIT ?", *arguments, until, MAX_ERASED)
+            rows = await self._execute(f"{events} LIMIT ?", *arguments, MAX_ERASED)
             deleted = await self.delete_events([position for (position,) in rows])
             advanced = await self._execute(ADVANCE_ERASURES.format(erasures=erasures), *arguments)
             if not (deleted or advanced):

@@ -492,7 +492,7 @@ class StateStore(MemberStore):
 
     @abstractmethod
     async def projections_delaying_erasure(self, at: float) -> list[str]:
-        """Return the names of the projections that have not passed the oldest remaining event of the deleted actors.
+        """Return the names of the projections that have not passed the last event of the oldest deleted history.
 
         The result is empty if that event is newer than ``at``, in seconds since 1970.
         """

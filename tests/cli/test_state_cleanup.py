@@ -173,17 +173,17 @@ async def delete_beside_projections(store: StateStore) -> None:
     await move_projection(store, "fast", await store.last_position())
 
 
-def test_events_are_erased_as_far_as_all_projections_have_passed_them(location: str) -> None:
+def test_history_is_erased_when_all_projections_have_passed_its_end(location: str) -> None:
     """D14."""
 
     async def check(store: StateStore) -> None:
         await delete_beside_projections(store)
         assert (await store.history("cart", "ann", 0, 10, 100)).events == ()
         events = await store.events(None, 0, 2_000)
-        for passed, delaying in ((1, ["slow"]), (1_200, ["slow"]), (1_400, [])):
+        for passed, erased, delaying in ((1, 0, ["slow"]), (1_200, 700, ["slow"]), (1_400, 1_400, [])):
             await move_projection(store, "slow", events[passed - 1].position)
             await store.remove_empty(100, 10)
-            assert await store.events(None, 0, 2_000) == events[passed:]
+            assert await store.events(None, 0, 2_000) == events[erased:]
             assert await store.projections_delaying_erasure(1.0) == delaying
 
     use(location, check)

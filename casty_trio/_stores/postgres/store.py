@@ -94,9 +94,9 @@ CREATE TABLE IF NOT EXISTS casty_deletion (
 );
 CREATE INDEX IF NOT EXISTS casty_deletion_at ON casty_deletion (at);
 CREATE TABLE IF NOT EXISTS casty_erasure (
-    kind text, id text, revision bigint NOT NULL, first_left bigint NOT NULL, PRIMARY KEY (kind, id)
+    kind text, id text, revision bigint NOT NULL, last_left bigint NOT NULL, PRIMARY KEY (kind, id)
 );
-CREATE INDEX IF NOT EXISTS casty_erasure_rest ON casty_erasure (first_left) WHERE first_left > 0;
+CREATE INDEX IF NOT EXISTS casty_erasure_rest ON casty_erasure (last_left) WHERE last_left > 0;
 CREATE TABLE IF NOT EXISTS casty_event (
     position bigint PRIMARY KEY, kind text NOT NULL, id text NOT NULL, revision bigint NOT NULL,
     at double precision NOT NULL, event bytea NOT NULL,
@@ -495,17 +495,18 @@ ERASE: Final = f"""
         SELECT ctid FROM casty_tag t WHERE t.position = v.position
     )) FROM erased_events v))
 ), recorded_events AS (
-    INSERT INTO casty_erasure AS x (kind, id, revision, first_left)
+    INSERT INTO casty_erasure AS x (kind, id, revision, last_left)
     SELECT kind, id, last.revision, coalesce((
-        SELECT position FROM casty_event v WHERE (v.kind, v.id) = (d.kind, d.id)
+        SELECT last.position FROM casty_event v WHERE (v.kind, v.id) = (d.kind, d.id)
         ORDER BY revision LIMIT 1 OFFSET {ERASED_NOW}
     ), 0)
     FROM deleted d, LATERAL (
-        SELECT revision FROM casty_event v WHERE (v.kind, v.id) = (d.kind, d.id) ORDER BY revision DESC LIMIT 1
+        SELECT revision, position FROM casty_event v WHERE (v.kind, v.id) = (d.kind, d.id) ORDER BY revision DESC LIMIT 1
     ) AS last
     WHERE d.until <> 0 AND (SELECT count(*) FROM erased_events) >= 0 -- locks the events first, as the retention does
     ORDER BY kind, id
-    ON CONFLICT (kind, id) DO UPDATE SET revision = greatest(x.revision, excluded.revision), first_left = excluded.first_left
+    ON CONFLICT (kind, id) DO UPDATE SET revision = greatest(x.revision, excluded.revision),
+        last_left = coalesce(nullif(x.last_left, 0), excluded.last_left)
     RETURNING 1
 )
 """
@@ -584,7 +585,7 @@ WITH removed AS (
     WHERE position = ANY(ARRAY(SELECT position FROM casty_event WHERE position = ANY(?::bigint[]) FOR UPDATE SKIP LOCKED))
     RETURNING position, kind, id, revision
 ), recorded AS (
-    INSERT INTO casty_erasure AS x (kind, id, revision, first_left)
+    INSERT INTO casty_erasure AS x (kind, id, revision, last_left)
     SELECT kind, id, max(revision), 0 FROM removed GROUP BY kind, id ORDER BY kind, id
     ON CONFLICT (kind, id) DO UPDATE SET revision = greatest(x.revision, excluded.revision)
 ), untagged AS (

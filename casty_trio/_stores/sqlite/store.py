@@ -160,9 +160,9 @@ TABLES: Final = (
         at INTEGER NOT NULL
     )""",
     """CREATE TABLE IF NOT EXISTS casty_erasure (
-        kind TEXT, id TEXT, revision INTEGER NOT NULL, first_left INTEGER NOT NULL, PRIMARY KEY (kind, id)
+        kind TEXT, id TEXT, revision INTEGER NOT NULL, last_left INTEGER NOT NULL, PRIMARY KEY (kind, id)
     ) WITHOUT ROWID""",
-    "CREATE INDEX IF NOT EXISTS casty_erasure_rest ON casty_erasure (first_left) WHERE first_left > 0",
+    "CREATE INDEX IF NOT EXISTS casty_erasure_rest ON casty_erasure (last_left) WHERE last_left > 0",
     "CREATE INDEX IF NOT EXISTS casty_deletion_at ON casty_deletion (at)",
     """CREATE TABLE IF NOT EXISTS casty_event (
         position INTEGER PRIMARY KEY AUTOINCREMENT, kind TEXT NOT NULL, id TEXT NOT NULL, revision INTEGER NOT NULL,
@@ -255,18 +255,19 @@ ON CONFLICT DO UPDATE SET entry = excluded.entry WHERE entry <> excluded.entry
 """
 
 RECORD_DELETED: Final = """
-INSERT INTO casty_erasure AS x (kind, id, revision, first_left)
+INSERT INTO casty_erasure AS x (kind, id, revision, last_left)
 SELECT kind, id, revision, 0 FROM casty_event WHERE position = ?
 ON CONFLICT DO UPDATE SET revision = max(x.revision, excluded.revision)
 """
 
 RECORD_ERASED: Final = f"""
-INSERT INTO casty_erasure AS x (kind, id, revision, first_left)
+INSERT INTO casty_erasure AS x (kind, id, revision, last_left)
 SELECT kind, id, revision, coalesce((
-    SELECT position FROM casty_event WHERE kind = :kind AND id = :id ORDER BY revision LIMIT 1 OFFSET {ERASED_NOW}
+    SELECT newest.position FROM casty_event WHERE kind = :kind AND id = :id LIMIT 1 OFFSET {ERASED_NOW}
 ), 0)
-FROM casty_event WHERE kind = :kind AND id = :id ORDER BY revision DESC LIMIT 1
-ON CONFLICT DO UPDATE SET revision = max(x.revision, excluded.revision), first_left = excluded.first_left
+FROM casty_event AS newest WHERE kind = :kind AND id = :id ORDER BY revision DESC LIMIT 1
+ON CONFLICT DO UPDATE SET revision = max(x.revision, excluded.revision),
+    last_left = coalesce(nullif(x.last_left, 0), excluded.last_left)
 """
 
 

@@ -11,7 +11,16 @@ import anyio
 import pytest
 import trio
 
-from casty_trio import ActorSystem, Behavior, Behaviors, ClusteredActorSystem, Env, MemoryStore, OutcomeUnknownError
+from casty_trio import (
+    ActorSystem,
+    Behavior,
+    Behaviors,
+    ClusteredActorSystem,
+    Env,
+    MemoryStore,
+    OutcomeUnknownError,
+    PersistedEvent,
+)
 from casty_trio._durable.engine import expiry as reply_and_row_cleanup
 from casty_trio._node.monitoring.problem_detection import find_problems
 from casty_trio._stores.records import StateClaim, StateCommit, StoredMessage
@@ -144,6 +153,29 @@ def test_projection_gets_the_events_of_entities_that_delete_themselves() -> None
         await trio.sleep(60)
         assert seen == ["a", "b", "c", "d"]
         assert [each.event async for each in office.node.persisted_events(str, follow=False)] == ["d"]
+
+    in_office(with_events, program)
+
+
+def test_projection_that_is_reset_gets_no_history_without_its_start() -> None:
+    """D14: the first history is erased, although the projection is stuck in the second one."""
+
+    async def program(office: Office) -> None:
+        seen: list[str] = []
+
+        async def handle(stored: PersistedEvent[str]) -> None:
+            seen.append(stored.event)
+            if stored.event == "closed":
+                await trio.sleep_forever()
+
+        office.node.spawn(Behaviors.projection(handle, str, on_reset=seen.clear), "notes")
+        await trio.sleep(5)
+        for command in ("note earlier", "erase", "note opened", "note closed", "erase"):
+            await office.do("ann", command)
+        await trio.sleep(60)
+        await office.node.reset_projection("notes")
+        await trio.sleep(5)
+        assert seen == ["opened", "closed"]
 
     in_office(with_events, program)
 

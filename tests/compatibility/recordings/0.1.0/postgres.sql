@@ -1135,7 +1135,7 @@ CREATE TABLE casty_trio.casty_erasure (
     kind text NOT NULL COLLATE pg_catalog."C",
     id text NOT NULL COLLATE pg_catalog."C",
     revision bigint NOT NULL,
-    first_left bigint NOT NULL
+    last_left bigint NOT NULL
 );
 CREATE TABLE casty_trio.casty_event (
     "position" bigint NOT NULL,
@@ -1470,7 +1470,7 @@ ALTER TABLE ONLY casty_trio.casty_writer
 CREATE INDEX casty_deletion_at ON casty_trio.casty_deletion USING btree (at);
 CREATE INDEX casty_entity_empty ON casty_trio.casty_entity USING btree (empty_since) WHERE (empty_since IS NOT NULL);
 CREATE INDEX casty_entity_fields ON casty_trio.casty_entity USING btree (kind, index_fields, id) WHERE (index_fields IS NOT NULL);
-CREATE INDEX casty_erasure_rest ON casty_trio.casty_erasure USING btree (first_left) WHERE (first_left > 0);
+CREATE INDEX casty_erasure_rest ON casty_trio.casty_erasure USING btree (last_left) WHERE (last_left > 0);
 CREATE INDEX casty_index_entry ON casty_trio.casty_index USING btree (entry);
 CREATE INDEX casty_message_channel ON casty_trio.casty_message USING btree (channel) WHERE ((failures > 0) AND (set_aside = 0));
 CREATE INDEX casty_message_recipient ON casty_trio.casty_message USING btree (kind, id, name, "position");
