@@ -3,13 +3,28 @@
 import logging
 import sys
 from collections.abc import Callable
-from dataclasses import field, make_dataclass
+from dataclasses import dataclass, field, make_dataclass
 from typing import Any, TypeAlias
 
 import anyio
 import pydantic
 
-from casty_trio import ClusterClient, ClusteredActorSystem, Entity, Every, Queue, Workflow, job, message, step
+from casty_trio import (
+    ActorContext,
+    ActorRef,
+    Behavior,
+    Behaviors,
+    ClusterClient,
+    ClusteredActorSystem,
+    Entity,
+    Every,
+    Queue,
+    SnapshotEvery,
+    Workflow,
+    job,
+    message,
+    step,
+)
 
 OFTEN = Every(seconds=0.25)
 
@@ -37,6 +52,11 @@ def order_class(release: str) -> Any:
 
 def fields_of(order: object) -> dict[str, Any]:
     return {name: getattr(order, name) for name in ("count", "quantity", "only") if hasattr(order, name)}
+
+
+@dataclass
+class Book:
+    reply_to: ActorRef[dict[str, Any]]
 
 
 class ClosedDepot(Entity[None], name="Depot", num_shards=1):
@@ -108,6 +128,7 @@ class Shop:
         async def restock(order: Order) -> None:
             see("schedule", fields_of(order))
 
+        self.applied_events = 0
         self.desk: Any = Desk
         self._depot: Any = Depot
         self.restock: Any = restock
@@ -118,6 +139,26 @@ class Shop:
         system.serve(self._depot if takes_tells else ClosedDepot)
         for each in self._served:
             system.serve(each)
+
+    async def ask_ledger(self, system: ClusteredActorSystem, *orders: object) -> dict[str, Any]:
+        """Start an actor whose snapshot is its last order. Return the fields that it has recovered, and add ``orders``."""
+
+        def on_command(ctx: ActorContext[Book], state: Any, book: Book) -> Behavior[Book]:
+            book.reply_to.tell(fields_of(state))
+            return Behaviors.persisted(orders) if orders else Behaviors.same()
+
+        def on_event(state: Any, order: Any) -> Any:
+            self.applied_events += 1
+            return order
+
+        ledger = Behaviors.event_sourced(
+            initial_state=None,
+            on_command=on_command,
+            on_event=on_event,
+            entity_id="ledger",
+            snapshot_policy=SnapshotEvery(1),
+        )
+        return await system.ask(system.spawn(ledger), Book)
 
     async def fill(self, system: ClusteredActorSystem | ClusterClient, fields: dict[str, int]) -> None:
         order = self.order(**fields)

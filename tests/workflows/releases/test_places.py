@@ -81,6 +81,7 @@ def test_value_arrives_right_or_waits_as_the_check_has_said(
         async with ClusteredActorSystem("shop", store=store) as system:
             old.serve(system)
             await old.fill(system, change.sent)
+            await old.ask_ledger(system, old.order(**change.sent))
 
     def calls_wait() -> bool:
         return "tell" in change.waiting and any(
@@ -89,7 +90,9 @@ def test_value_arrives_right_or_waits_as_the_check_has_said(
 
     async def back() -> None:
         async with ClusteredActorSystem("shop", store=store) as system:
-            Shop(change.before, seen.__setitem__).serve(system, takes_tells=True)
+            old = Shop(change.before, seen.__setitem__)
+            old.serve(system, takes_tells=True)
+            assert await old.ask_ledger(system) == change.sent
             await until(lambda: seen.keys() == PLACES)
 
     async def after() -> dict[str, str]:
@@ -98,6 +101,7 @@ def test_value_arrives_right_or_waits_as_the_check_has_said(
             reasons = await new.proceed(system)
             await until(lambda: seen.keys() >= {"tell", "timer"} or calls_wait())
             await check_state_and_event(system, new, change)
+            await check_snapshot(system, new, change)
         return reasons
 
     anyio.run(before, backend="trio")
@@ -126,6 +130,15 @@ async def check_state_and_event(system: ClusteredActorSystem, shop: Shop, change
     else:
         assert await desk.fields() == change.arrives
         assert [fields_of(each) async for _, each in system.history(desk, shop.order)] == [change.arrives]
+
+
+async def check_snapshot(system: ClusteredActorSystem, shop: Shop, change: Change) -> None:
+    if change.reason == NEWER:
+        with pytest.raises(CastyError, match=NEWER):
+            await shop.ask_ledger(system)
+    else:
+        assert await shop.ask_ledger(system) == change.arrives
+        assert shop.applied_events == (0 if change.after == "strict" else 1)  # other fields rebuild the snapshot
 
 
 @pytest.mark.timeout(240)

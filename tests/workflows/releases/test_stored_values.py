@@ -154,3 +154,47 @@ async def test_new_field_takes_the_extra_value_of_its_name(actor_failures: Actor
     old = profile()
     store = await store_with_job(old, old(plan="gold"))
     assert outcome in str(await finish_job(store, profile(plan=(kind, kind()))))
+
+
+@dataclass
+class Payment:
+    pass
+
+
+@message("releases:Card", upcasters=[lambda old: {"cents": old["cents"] * 100}])
+@dataclass
+class Card(Payment):
+    cents: int
+
+
+@dataclass
+class Bill:
+    payment: Payment
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [(Payment, Card(5)), (Payment | None, Card(5)), (list[Payment], [Payment(), Card(5)]), (Bill, Bill(Card(5)))],
+    ids=["alone", "optional", "list", "field"],
+)
+async def test_step_takes_the_subclasses_of_an_empty_data_class(annotation: Any, value: object) -> None:
+    class Pay(Workflow[None, bool]):
+        @step
+        async def echo(self, payment: annotation) -> annotation:
+            return payment
+
+        async def run(self, _: None) -> bool:
+            return bool(await self.echo(value) == value)
+
+    async with TestSystem() as system:
+        system.serve(Pay)
+        await system.workflow(Pay, "a").start()
+        assert await system.workflow(Pay, "a").result()
+
+
+@pytest.mark.parametrize(("value", "annotation"), [(Card(5), Payment), (Bill(Card(5)), Bill)], ids=["alone", "field"])
+async def test_upcasters_of_a_subclass_cause_a_warning_only_inside_another_class(
+    value: object, annotation: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    await store_with_job(annotation, value)
+    assert ("Card has upcasters, which are not called" in caplog.text) == (annotation is Bill)

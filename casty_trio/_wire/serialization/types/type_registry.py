@@ -142,7 +142,7 @@ class TypeRegistry:
         outer = [self._inspector.info(each) for each in types]
         bases = [info for info in outer if info.kind is TypeKind.OPEN]
         outer += [self._inspector.info(each) for base in bases for each in self._related_types(base)]
-        found = {part.cls: info.annotation for info in outer for part in self._inspector.reach(info.annotation)}
+        found = {part.cls: info.annotation for info in outer for part in self.possible_types(info.annotation)}
         for info in outer:
             found.pop(info.cls, None)
         return found
@@ -158,7 +158,7 @@ class TypeRegistry:
 
     def field_keys(self, annotation: Any) -> set[str]:
         """Return the names on the wire of all fields in the classes of a registered type."""
-        parts = self._inspector.reach(annotation)
+        parts = [part for part in self._inspector.reach(annotation) if part.kind is not TypeKind.OPEN]
         return {field.key for part in parts if is_data(part.cls) for field in fields_of(part.annotation)}
 
     def is_declared(self, cls: type) -> bool:
