@@ -363,9 +363,9 @@ class SyncWorkflowHandle(Generic[A, R]):
         """Start the workflow, and return False if it exists already; see `WorkflowHandle.start`."""
         return self._call(lambda handle: handle.start(argument, **options))
 
-    def send(self, message: object, /) -> None:
+    def send(self, message: object, /, *, idempotency_key: str | None = None) -> None:
         """Store a message for the workflow; see `WorkflowHandle.send`."""
-        self._call(lambda handle: handle.send(message))
+        self._call(lambda handle: handle.send(message, idempotency_key=idempotency_key))
 
     def result(self, *, timeout: float = math.inf) -> R:
         """Wait for the end, and return the result of ``run``; see `WorkflowHandle.result`.

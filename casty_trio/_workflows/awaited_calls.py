@@ -68,9 +68,7 @@ class WorkflowCalls:
         method = remote.method
         target = remote.target
         with self.checking():
-            self._check(target.gateway, target.type.name)
-            if target.key is not None:
-                raise UsageError("a call of run takes effect once anyway: leave idempotency_key= out")
+            self._check(target.gateway, target.type.name, target.key)
             encoded = method.store_arguments(method.bind(args, kwargs))
             if identity is None:
                 arguments = Arguments.of(encoded, method)
@@ -80,14 +78,16 @@ class WorkflowCalls:
         request = Request("call", f"{target.type.name}/{target.id}.{method.name}", arguments, work)
         return self.perform(method.title, request, method.result.load_result)
 
-    def command(self, gateway: EntityGateway, command: RunCommand, identity: object) -> Coroutine[Any, Any, bool | str]:
+    def command(
+        self, gateway: EntityGateway, command: RunCommand, identity: object, key: str | None
+    ) -> Coroutine[Any, Any, bool | str]:
         """Return the coroutine that starts or changes an independent workflow, and returns whether that had an effect.
 
         An absorbed start returns the id of the waiting workflow instead. A replay finds the command by ``identity``, or by
         its body if that is None.
         """
         with self.checking():
-            self._check(gateway, command.kind)
+            self._check(gateway, command.kind, key)
             digest = fingerprint(command.body if identity is None else identity)
         name = f"{command.kind}/{command.id}.{command.action}"
         request = Request("call", name, Arguments.of({"fingerprint": encode(digest.hex())}), command)
@@ -170,9 +170,11 @@ class WorkflowCalls:
         except UsageError as error:
             self._execution.refuse(str(error), error)
 
-    def _check(self, gateway: EntityGateway, type_name: str) -> None:
+    def _check(self, gateway: EntityGateway, type_name: str, key: str | None = None) -> None:
         if gateway is not self._gateway:
             raise UsageError(f"run calls {type_name} through a client or another system: do that in a step")
+        if key is not None:
+            raise UsageError("a call of run takes effect once anyway: leave idempotency_key= out")
 
 
 def calls_of_run() -> WorkflowCalls | None:

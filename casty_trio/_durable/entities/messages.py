@@ -23,7 +23,7 @@ class Returned(WithEncodedValues, frozen=True, omit_defaults=True):
     """The reply to a call whose method has returned. ``value`` is the encoded result.
 
     Attributes:
-        has_effect: whether the method has done more than reading. It is set only for calls with an idempotency key.
+        has_effect: whether the method has done more than reading. It is not set for the calls of ``run``.
     """
 
     value: bytes

@@ -81,6 +81,10 @@ class WorkflowFailureReporter:
             return  # `report_end` logs it
         if self._runtime.repeat_log.allows_failure(self.path, cast("Exception", error)):
             text = "attempt %d of the step %s has failed, and %s"
+            if attempt.calls is not None and (count := attempt.calls.effects_without_key):
+                then += (
+                    f". A retry may repeat {count} of its effects: give such calls an idempotency_key=, and starts an id="
+                )
             self.log.warning(text, attempt.attempt, attempt.title, then, exc_info=without_callers(attempt.mask_error(error)))
 
     def report_end(self, end: End, unread: list[bytes]) -> None:
