@@ -358,8 +358,8 @@ class Trip(Workflow[str, str]):
             case _:
                 return await self._take_step(action)
 
-    async def _book(self, place: str, kind: str) -> str:
-        return await self.ctx.entity(Desk, DESKS[sum(place.encode()) % 2]).book(place, kind)
+    async def _book(self, place: str, kind: str, key: str | None = None) -> str:
+        return await self.ctx.entity(Desk, DESKS[sum(place.encode()) % 2], idempotency_key=key).book(place, kind)
 
     async def _take_step(self, action: Action) -> str:
         self._known_before[action.place] = len(self._observations)
@@ -384,7 +384,7 @@ class Trip(Workflow[str, str]):
         if kind == "hanging step" and run == 1:
             await trio.sleep_forever()
         if kind == "flaky step":
-            self._witness.step_booked(place, await self._book(place, kind))
+            self._witness.step_booked(place, await self._book(place, kind, self.ctx.call_id))
         try:
             await trio.sleep(seconds)
         except trio.Cancelled:
