@@ -167,7 +167,7 @@ class UnknownQueueError(ApplicationError, CastyError):
 
 
 class UnknownWorkflowError(ApplicationError, CastyError):
-    """No workflow with this id was started, or its retention is over."""
+    """No workflow with this id was started, or its retention is over. A job that raises it is retried."""
 
 
 class UnknownScheduleError(ApplicationError, CastyError):
@@ -183,7 +183,10 @@ class WorkflowEndedError(ApplicationError, CastyError):
 
 
 class WorkflowInboxFullError(ApplicationError, CastyError):
-    """Too many messages wait for the workflow, or too many workflows for its result. This one was not accepted."""
+    """Too many messages wait for the workflow, or too many workflows for its result. This one was not accepted.
+
+    Unlike other application errors, it does not end the retries of a step, a job, a tell or a timer.
+    """
 
 
 # Wrong use of the library

@@ -109,6 +109,12 @@ def running_task() -> ActorTask | None:
     return owner[0] if owner is not None and owner[0].includes_caller(owner[1]) else None
 
 
+def inherited_task() -> ActorTask | None:
+    """Like `running_task`, but also in a task that has outlived the handler that started it."""
+    owner = _owner.get()
+    return None if owner is None else owner[0]
+
+
 def late_reply_reason(slot: ReplySlot) -> str:
     """The reason for the dead letter of a late or second reply. It names the asked actor, or else the replying one."""
     task = running_task()

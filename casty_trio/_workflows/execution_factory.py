@@ -67,7 +67,15 @@ class ExecutionFactory(NamedTuple):
         context = Context()
         context.run(WorkflowContext, execution, node)  # it sets the variables that the attempt inherits
         work = StepWork(
-            method.title, step.function, is_async(step.function), step.options, method.result, context, method, arguments
+            method.title,
+            step.function,
+            is_async(step.function),
+            step.options,
+            method.result,
+            context,
+            method,
+            arguments,
+            step.is_job,
         )
         return Request("step", step.name, work=work)
 

@@ -9,6 +9,7 @@ import msgspec
 
 from casty_trio._base.env import RealEnv
 from casty_trio._base.failures import leaf_errors
+from casty_trio._durable.entities.application_errors import is_transient
 from casty_trio._durable.entities.serving.django_connections import working_connections
 from casty_trio._stores.runs.records import RunRow
 from casty_trio._workflows.context import current_workflow
@@ -94,7 +95,7 @@ def _is_final(attempt: Attempt, error: BaseException) -> bool:
     errors = list(leaf_errors(error))
     if all(isinstance(each, RetryAfter) for each in errors):
         return False
-    if all(isinstance(each, ApplicationError) for each in errors):
+    if all(isinstance(each, ApplicationError) for each in errors) and not is_transient(error, in_job=True):
         return True
     return attempt.attempt >= (attempt.work.options.attempts or 1) or any(
         isinstance(each, NonRetryableError) for each in errors

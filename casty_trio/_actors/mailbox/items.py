@@ -81,7 +81,7 @@ class StoredItem(msgspec.Struct, eq=False):
 
     Attributes:
         start: called with this item when its turn comes. It returns whether the actor still has to handle the message.
-        stored: the row of the store.
+        stored: the row of the store; None for a marker, whose ``start`` returns False.
         message: the decoded message.
         cause: the context of the trace that was stored with it.
     """

@@ -230,7 +230,7 @@ class DrainedActor:
     # --- The mailbox --------------------------------------------------------------------------------------------------
 
     def on_queued(self, item: object) -> None:
-        if type(item) is MessagesWaiting or (type(item) is Timer and item.interval is not None):
+        if type(item) in (MessagesWaiting, StoredItem) or (type(item) is Timer and item.interval is not None):
             mark = IGNORED
         elif type(item) is Timer or self._actors.is_caused_by(self.cell.task):
             mark = AWAITED if self._owes_reply() else IGNORED  # it may be the next step of a request

@@ -78,6 +78,10 @@ class ActorHandle:
         """
         self._cell.dispatcher.drop_requests()
 
+    def put_last(self, item: StoredItem) -> None:
+        """Put an item at the end of the mailbox, even if it is full."""
+        self._cell.ref.put(item)
+
     def put_stored_messages(self, items: list[object]) -> None:
         """Put items that were read from the store at the front of the mailbox."""
         self._cell.ref.put_next(items)

@@ -11,6 +11,7 @@ import math
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from contextvars import Context, copy_context
+from functools import partial
 from typing import Any, Final
 
 from msgspec.structs import replace
@@ -80,7 +81,12 @@ class DurableActor:
         self.cell: ActorCell[Any] = cell
         self.cell_handle: ActorHandle = ActorHandle(cell)
         self.inbox: ActorInbox = ActorInbox(
-            self.cell_handle, self._decode_stored, self._read_messages, on_newer, attempts.suspects
+            self.cell_handle,
+            self._decode_stored,
+            self._read_messages,
+            partial(calls.list_messages, storage.key),
+            on_newer,
+            attempts.suspects,
         )
         self.key: Key = storage.key
         self.state: DurableState = storage.state

@@ -3,6 +3,11 @@
 For two failures of a stored message, all later messages wait (D8). The third failure *postpones* the message. The column
 `channel` is a hash of sender and recipient, and the store leaves out the rows that follow a postponed one in their channel.
 Otherwise, these rows would fill each read.
+
+Stored messages go to the front of the mailbox, so that an ask sees the tells before it. Failing or ever new messages would
+then starve the asks. So after a failure, and during a backlog, a *marker* goes to the end of the mailbox. Until the actor
+reaches it, reads deliver no batch that lies beyond a position, the *horizon*. An ask has no position in the store, so a
+batch may still contain later tells: telling them apart would cost a query for each ask.
 """
 
 from __future__ import annotations
@@ -59,6 +64,7 @@ class ActorInbox:
         actor: the actor.
         decode: decodes a message.
         read: reads the actor's messages, up to the limit in its argument; see `StateStore.messages`.
+        list_after: lists the actor's messages after a position, up to a limit; see `StateStore.list_messages`.
         on_newer: called with the position of a stored message that only a newer version of the program can read.
         suspects: records an attempt for the messages at the given positions; see `_durable.engine.poison_messages`.
 
@@ -75,6 +81,7 @@ class ActorInbox:
         actor: ActorHandle,
         decode: Callable[[bytes], object],
         read: Callable[[int], Awaitable[list[StoredMessage]]],
+        list_after: Callable[[int, int], Awaitable[list[StoredMessage]]],
         on_newer: Callable[[int, CastyError], None],
         suspects: BatchedCalls[int, None],
     ) -> None:
@@ -84,6 +91,9 @@ class ActorInbox:
         self._actor = actor
         self._decode_message = decode
         self._read = read
+        self._list_after = list_after
+        self._marker: StoredItem | None = None
+        self._horizon = 0
         self._on_newer = on_newer
         self._suspects = suspects
         self._is_closed = False
@@ -151,6 +161,10 @@ class ActorInbox:
             if is_blocked and (stored.is_blocking or not stored.name.endswith(RECURRING)):
                 continue
             ready.append(stored)
+        if self._marker is not None and all(stored.position > self._horizon for stored in ready):
+            return
+        if self._marker is None and ready and due >= limit and self._mark_asks():
+            await self._find_horizon(ready[-1].position)
         items = self._decode_first(ready)
         if due < limit:
             self._repeats_left = 0
@@ -158,6 +172,28 @@ class ActorInbox:
         if len(items) < len(ready) or (due >= limit and not is_blocked):
             items.append(MESSAGES_WAITING)
         self._actor.put_stored_messages(items)
+
+    def _mark_asks(self) -> bool:
+        """Put a new marker behind the asks in the mailbox. Returns False if there are none."""
+        if next(self._actor.queued_asks(), None) is None:
+            return False
+        self._marker = StoredItem(self._reach_marker, None, MESSAGES_WAITING)
+        self._actor.put_last(self._marker)
+        return True
+
+    def _reach_marker(self, marker: StoredItem) -> bool:
+        if marker is self._marker:
+            self._marker = None
+            self._actor.read_stored_messages_next()
+        return False
+
+    async def _find_horizon(self, position: int) -> None:
+        """Set the horizon behind all messages that are stored now, without reading the whole backlog."""
+        distance = MAX_MESSAGES
+        while later := await self._list_after(position, 1):
+            position = later[0].position + distance
+            distance *= 2
+        self._horizon = position
 
     async def _record_suspects(self, found: list[StoredMessage]) -> None:
         positions = [
@@ -255,6 +291,8 @@ class ActorInbox:
         stored: StoredMessage = item.stored
         retry_in = RETRY_DELAYS[stored.failures] if stored.failures < len(RETRY_DELAYS) else None
         self.forget_unhandled()
+        if self._mark_asks():
+            self._horizon = 0
         outcome.failed.append(FailedMessage(stored.position, retry_in, storable_error(describe_error(failure))))
         name = f"the timer {stored.name!r}" if stored.name else "a stored message"
         path = self._actor.path

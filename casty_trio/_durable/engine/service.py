@@ -229,7 +229,7 @@ class PersistenceService:
         stored = await self.calls.claim(cell.path, claim)
         actor = DurableActor(
             cell,
-            ActorStorage(cell.path, key, state, self._message_codec, self._replies.get_all),
+            ActorStorage(cell.path, key, state, self._message_codec, self._replies.get_all, self.calls.list_messages),
             self._runner_for(cell, behavior),
             PendingCommits(claim, stored),
             self.calls,

@@ -35,7 +35,7 @@ from casty_trio._base.interfaces.events import StoreAvailable, StoreUnavailable
 from casty_trio._base.logs import ThrottledLogger
 from casty_trio._base.restart_strategies import Backoff
 from casty_trio._durable.engine.due_times import with_due_times
-from casty_trio._stores.records import StateClaim, StateCommit, StoredState
+from casty_trio._stores.records import StateClaim, StateCommit, StoredMessage, StoredState
 from casty_trio._stores.state_store import StateStore
 from casty_trio._stores.system_name import wrong_store_error
 from casty_trio._wire.serialization.types.encoding_errors import name_of
@@ -522,6 +522,10 @@ class StoreCalls:
     def new_number(self) -> int:
         """A random number for a claim or a commit."""
         return int.from_bytes(self._runtime.env.token(8), "big") >> 1 | 1
+
+    async def list_messages(self, key: tuple[str, str], after: int, limit: int) -> list[StoredMessage]:
+        """Call `StateStore.list_messages` until it succeeds."""
+        return await self.retry(partial(checked_list, self.store.list_messages, key, after, limit, of=StoredMessage))
 
     async def retry_claims(self, claims: Sequence[StateClaim]) -> list[StoredState | None]:
         """Call `StateStore.claim` until it succeeds."""

@@ -11,7 +11,7 @@ from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from typing import Any
 
-from casty_trio._base.failures import error_message, escaped
+from casty_trio._base.failures import error_message, escaped, leaf_errors
 from casty_trio._durable.entities.messages import Raised
 from casty_trio._wire.serialization.stored.annotation_codec import AnnotationCodec
 from casty_trio._wire.serialization.stored.state_codec import StateCodec
@@ -23,7 +23,14 @@ from casty_trio._wire.serialization.types.message_types import (
 )
 from casty_trio._wire.serialization.types.type_inspection import subclasses
 from casty_trio._wire.serialization.types.type_names import wire_name
-from casty_trio.errors import ApplicationError, DecodeError, EncodeError, UnsupportedTypeError
+from casty_trio.errors import (
+    ApplicationError,
+    DecodeError,
+    EncodeError,
+    UnknownWorkflowError,
+    UnsupportedTypeError,
+    WorkflowInboxFullError,
+)
 
 
 class ErrorCodec:
@@ -122,6 +129,15 @@ def application_error_in(error: BaseException) -> ApplicationError | None:
         found = [application_error_in(each) for each in group.exceptions]
         return None if None in found else found[0]
     return error if isinstance(error, ApplicationError) else None
+
+
+def is_transient(error: BaseException, *, in_job: bool = False) -> bool:
+    """Whether an error has only application errors of the library that can pass by themselves, so that retries continue.
+
+    An unknown workflow counts only in a job: after a step, ``run`` can catch the error and decide.
+    """
+    kinds = (WorkflowInboxFullError, UnknownWorkflowError) if in_job else WorkflowInboxFullError
+    return all(isinstance(each, kinds) for each in leaf_errors(error))
 
 
 def fields_of(error: Exception) -> dict[str, object]:

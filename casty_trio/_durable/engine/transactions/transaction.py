@@ -36,6 +36,7 @@ class ActorStorage(NamedTuple):
         path: the path of the actor, for errors.
         codec: encodes messages and replies.
         read_replies: reads the stored replies with some ids. An id without one gets None.
+        list_messages: lists the stored messages of any actor; see `StateStore.list_messages`.
     """
 
     path: str
@@ -43,6 +44,7 @@ class ActorStorage(NamedTuple):
     state: DurableState
     codec: StateCodec
     read_replies: Callable[[list[str]], Awaitable[list[bytes | None]]]
+    list_messages: Callable[[Key, int, int], Awaitable[list[StoredMessage]]]
 
 
 class Transaction:

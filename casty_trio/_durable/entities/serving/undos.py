@@ -1,0 +1,67 @@
+"""Lets the retry of a method wait for the undos of its failed attempt, which could otherwise undo its new calls (E2).
+
+An undo is a stored message, and the commit of its effect deletes it. So it is done when the store no longer lists it.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Final
+
+import anyio
+
+from casty_trio._base.refs.traced_message import bare_message
+from casty_trio._durable.engine.inbox import MAX_MESSAGES, RETRY_ADVICE, WAITING_ADVICE
+from casty_trio._durable.engine.transactions.transaction import Transaction
+from casty_trio._durable.entities.messages import Call
+from casty_trio._durable.entities.nested_calls import CalledMethod
+from casty_trio._stores.records import MAX_BLOCKING_FAILURES, StoredMessage
+from casty_trio.errors import CastyError
+
+POLL_INTERVAL: Final = 0.1
+"""Seconds between two reads of an undo."""
+
+MAX_POLLS: Final = 200
+"""The reads after which an attempt gives up. So its error names the undo, before the default time limit ends it."""
+
+
+async def wait_for_undos(transaction: Transaction, undos: dict[str, CalledMethod]) -> str:
+    """Wait until the tells with these ids are handled, and return "". If one cannot be handled soon, return the reason."""
+    await transaction.wait_stored()
+    polls = 0
+    for key in dict.fromkeys(undo[:2] for undo in undos.values()):
+        is_own = key == transaction.storage.key
+        after = 0
+        while page := await transaction.storage.list_messages(key, after, MAX_MESSAGES):
+            for stored in page:
+                call_id = _call_id(transaction, stored)
+                if call_id in undos and not (is_own and _waits_behind(transaction, stored)):
+                    polls += 1
+                    if is_own or stored.is_set_aside or stored.failures > MAX_BLOCKING_FAILURES or polls > MAX_POLLS:
+                        return _reason(undos[call_id], stored)
+                    await anyio.sleep(POLL_INTERVAL)
+                    break
+                after = stored.position
+            else:
+                if len(page) < MAX_MESSAGES:
+                    break
+    return ""
+
+
+def _call_id(transaction: Transaction, stored: StoredMessage) -> str:
+    with suppress(CastyError):  # a damaged message of somebody else
+        if isinstance(call := bare_message(transaction.storage.codec.decode_message(stored.message)), Call):
+            return call.id
+    return ""
+
+
+def _waits_behind(transaction: Transaction, undo: StoredMessage) -> bool:
+    """Whether an undo for the entity itself waits for the tell that is retried, so that each would wait for the other."""
+    # A postponed tell holds back only the later ones of its sender (D8).
+    retried = None if transaction.item is None else transaction.item.stored
+    return retried is not None and not retried.name and retried.failures > MAX_BLOCKING_FAILURES and not undo.has_failed
+
+
+def _reason(undo: CalledMethod, stored: StoredMessage) -> str:
+    state, advice = ("is set aside", RETRY_ADVICE) if stored.is_set_aside else ("is not done yet", WAITING_ADVICE)
+    return f"this call can only be retried after its undo {undo}, which {state}. {advice % stored.position}"
