@@ -284,8 +284,9 @@ class SqlRuns(RunStore):
             for uid, kinds, is_stopping, limits in rows
         ]
 
-    async def owns_runs(self, uid: int) -> bool:
-        return bool(await self._execute("SELECT 1 FROM casty_run WHERE stage = 'held' AND owner = ? LIMIT 1", uid))
+    async def owned_kinds(self, uid: int) -> set[str]:
+        rows = await self._execute("SELECT DISTINCT kind FROM casty_run WHERE stage = 'held' AND owner = ?", uid)
+        return {kind for (kind,) in rows}
 
     async def read(self, keys: Sequence[tuple[str, str]]) -> list[RunLookup]:
         command = "SELECT 1 FROM casty_outbox o WHERE o.kind = w.kind AND o.id = w.id AND channel + 0 = 0 LIMIT 1"

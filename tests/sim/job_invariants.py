@@ -152,7 +152,7 @@ def cause_of_pause(run: Run) -> str:
     """Return the cause that a paused run names, if it has really happened; otherwise an empty string."""
     reason = run.row.reason
     if "its node has ended" in reason:
-        return "crashes" if run.losses >= 2 else ""
+        return "crashes" if run.losses >= 4 else ""
     if "was interrupted" in reason:
         return "an unknown outcome" if run.script == "payment" and run.losses else ""
     if run.script in NEED_NEW_RELEASE:

@@ -371,7 +371,7 @@ class Children(Invariant):
 
 
 class Pauses(Invariant):
-    """Only its own mistake or two lost nodes pause a trip. A failing step ends it only on request. No other actor fails."""
+    """Only its own mistake or four lost nodes pause a trip. A failing step ends it only on request. No other actor fails."""
 
     name = "F7, F9, F11 a bug pauses its workflow"
 
@@ -383,7 +383,7 @@ class Pauses(Invariant):
     def paused(self, trip: str, reason: str | None) -> None:
         self._paused.add(trip)
         lost_nodes = self._tables.owners[trip] - {life.runtime.uid for life in self.observer.living()}
-        if CRASHED.reason in (reason or "") and len(lost_nodes) >= 2:
+        if CRASHED.reason in (reason or "") and len(lost_nodes) >= 4:
             return
         has_failing_step = any(runs >= ATTEMPTS and trip_of(place) == trip for place, runs in self._steps.runs.items())
         if not (count_of(trip, *PAUSING) or (has_failing_step and "attempts" in (reason or ""))):

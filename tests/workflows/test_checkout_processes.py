@@ -18,9 +18,8 @@ import msgspec
 import pytest
 import trio
 
-from casty_trio import ClusterClient, Workflow
+from casty_trio import ClusterClient
 from casty_trio._workflows.records import JournalEntry, decode_record
-from casty_trio._workflows.worker.phase_transitions import CRASHED
 from casty_trio.errors import WorkflowEndedError
 from tests.stores.postgres import postgres_server, query
 from tests.workflows import checkout_node
@@ -172,18 +171,7 @@ async def place_orders(client: ClusterClient, shop: Shop, seconds: float) -> dic
     return orders
 
 
-async def resume_suspects(client: ClusterClient) -> set[str]:
-    """Resume the workflows that have been alone on two killed nodes in a row (F11), and return their ids."""
-    suspects: set[str] = set()
-    classes: list[type[Workflow[Any, str]]] = [Checkout, Shipment]
-    for cls in classes:
-        for workflow_id in [each async for each, info in client.find(cls, status="paused") if info.reason == CRASHED.reason]:
-            await client.workflow(cls, workflow_id).resume()
-            suspects.add(workflow_id)
-    return suspects
-
-
-async def wait_for_the_ends(client: ClusterClient, kills: int) -> dict[str, str]:
+async def wait_for_the_ends(client: ClusterClient) -> dict[str, str]:
     """The statuses of checkouts and shipments, when none runs or the time is over. `find` wakes no workflow."""
 
     async def statuses() -> dict[str, str]:
@@ -191,10 +179,7 @@ async def wait_for_the_ends(client: ClusterClient, kills: int) -> dict[str, str]
         return checkouts | {shipment_id: info.status async for shipment_id, info in client.find(Shipment)}
 
     end = trio.current_time() + SECONDS_TO_END
-    suspects: set[str] = set()
     while True:
-        suspects |= await until_replied(partial(resume_suspects, client))
-        assert 2 * len(suspects) <= kills
         found = await until_replied(statuses)
         if {"queued", "running", "paused"}.isdisjoint(found.values()) or trio.current_time() >= end:
             return found
@@ -260,7 +245,7 @@ async def test_checkouts_end_and_add_up_through_kills_restarts_and_a_rollout(tmp
     ):
         orders = await place_orders(client, shop, seconds)
         last_message = trio.current_time()
-        statuses = await wait_for_the_ends(client, shop.faults["killed nodes"])
+        statuses = await wait_for_the_ends(client)
         assert statuses == expected_statuses(orders, statuses), f"see {shop.log}"
         waited = trio.current_time() - last_message
 

@@ -111,7 +111,7 @@ def test_workflow_that_ends_its_node_again_and_again_waits_for_resume() -> None:
                     await job.result()
                 crashes = host.crashes
                 assert [await result_of(each) for each in neighbours] == [10, 10]
-                assert 5 <= crashes == host.crashes <= 10
+                assert 7 <= crashes == host.crashes <= 10
                 plan.actions.clear()
                 await job.resume()
                 assert await result_of(job) == "A"

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from pathlib import Path
+from typing import ClassVar
 
 import anyio
 import pytest
 
-from casty_trio import ClusteredActorSystem, Entity, Queue, Workflow, step
+from casty_trio import ClusteredActorSystem, Entity, MemoryStore, Queue, Workflow, step
 from casty_trio._stores.runs.records import MAX_UNREAD
 from casty_trio._workflows.worker.store_clock import StoreClock
 from casty_trio.errors import WorkflowInboxFullError, WorkflowPausedError
@@ -161,3 +162,33 @@ async def test_long_inbox_is_a_problem_and_does_not_grow_the_state(office: Offic
     await node.entity(Source, "a").close()
     assert await result_of(batch) == list(range(MAX_UNREAD + 1))
     assert await node.store.runs.events(found.row.number, 0, 1) == []
+
+
+@dataclass
+class Counted:
+    number: int
+    created: ClassVar[int] = 0
+
+    def __post_init__(self) -> None:
+        Counted.created += 1
+
+
+@pytest.mark.parametrize("is_concurrent", [True, False])
+async def test_receives_with_where_share_the_decoded_messages(is_concurrent: bool) -> None:
+    """F4: a message is decoded once for all comparisons, and once for ``run``."""
+
+    class Import(Workflow[int, list[int]]):
+        async def run(self, count: int) -> list[int]:
+            waits = (self.ctx.receive(Counted, where={"number": each}) for each in range(count))
+            messages = await self.ctx.gather(*waits) if is_concurrent else [await each for each in waits]
+            return [each.number for each in messages]
+
+    async with ClusteredActorSystem("shop", store=MemoryStore()) as system:
+        handle = system.workflow(Import, "all")
+        await handle.start(20)
+        for number in reversed(range(20)):
+            await handle.send(Counted(number))
+        Counted.created = 0
+        system.serve(Import)
+        assert await handle.result() == list(range(20))
+        assert Counted.created == 2 * 20

@@ -152,7 +152,7 @@ class GossipView(msgspec.Struct, frozen=True, array_like=True, tag=18):
 class CounterStandsStill(msgspec.Struct, frozen=True, array_like=True, tag=19):
     """Reports that the sender reaches the store, and that the receiver's heartbeat counter there has stopped growing.
 
-    With ``owns_runs``, the sender has found workflows there that the receiver has taken.
+    With ``owns_runs``, the sender has found workflows there that the receiver has taken, and serves their type.
     """
 
     owns_runs: bool = False

@@ -76,8 +76,8 @@ class RunStore(ABC):
         """Return the workers that are in the table of members."""
 
     @abstractmethod
-    async def owns_runs(self, uid: int) -> bool:
-        """Return whether a member has taken runs, and has not released them."""
+    async def owned_kinds(self, uid: int) -> set[str]:
+        """Return the types of the runs that a member has taken, and has not released."""
 
     @abstractmethod
     async def remove_expired(self, limit: int) -> int:

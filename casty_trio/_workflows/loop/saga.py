@@ -105,19 +105,20 @@ class Saga:
         in_saga.set(self._is_nested)
         self._block = _Block.SUCCEEDED if error is None else _Block.FAILED if _is_failure(error) else _Block.HAS_BUG
         self._bug = error if self._block is _Block.HAS_BUG else None
-        if not (due := self._take_due()):
-            return
-        if self._loop.is_closing:
-            if isinstance(error, Exception | None):
+        due = self._take_due()
+        if self._loop.is_closing or self._block is _Block.HAS_BUG:
+            if due and isinstance(error, Exception | None):
                 raise CancelledError  # the code after the block must not run as if the compensations had
             return
         is_cancelled = any(isinstance(each, CancelledError) for each in leaf_errors(error))
         self._loop.has_compensated_cancellation |= is_cancelled  # `asyncio.gather` does not wait for the compensations
-        outcome = OperationWait(self._loop)
-        task = self._start(due)
-        task.add_done_callback(outcome.set)
-        await outcome.wait(on_cancel=lambda: None)
-        task.result()
+        if due:
+            outcome = OperationWait(self._loop)
+            task = self._start(due)
+            task.add_done_callback(outcome.set)
+            await outcome.wait(on_cancel=lambda: None)
+            task.result()
+        # Also with nothing to undo: the outcome of a timeout must not depend on the step in which it expires.
         self._loop.compensated |= {id(each): each for each in leaf_errors(error) if not isinstance(each, ApplicationError)}
         self._loop.has_compensated_cancellation |= is_cancelled  # again, because a timer may have fired meanwhile
 
@@ -178,7 +179,7 @@ class Saga:
 
 
 def is_compensated_timeout(loop: WorkflowLoop, error: BaseException) -> bool:
-    """Whether ``error`` is a timeout for which a saga has compensated, or a group with such a timeout and no bug."""
+    """Whether ``error`` is a timeout that has left a saga, or a group with such a timeout and no bug."""
     timeouts = [each for each in leaf_errors(error) if isinstance(each, TimeoutError)]
     return _is_failure(error) and any(_has_compensated(loop, each) for each in timeouts)
 

@@ -541,7 +541,9 @@ class Execution:
             return End("cancelled", cancelled("the workflow was cancelled"))
         application_error = application_error_in(error)
         if is_compensated_timeout(self.loop, error):  # the work is undone, so corrected code could not continue it
-            application_error = ApplicationError(f"run has timed out, and its saga has compensated: {describe_error(error)}")
+            application_error = ApplicationError(
+                f"run has timed out in a saga, and the due compensations have run: {describe_error(error)}"
+            )
         if application_error is None:
             return _pause_for(error)
         try:

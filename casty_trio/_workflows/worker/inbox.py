@@ -16,9 +16,11 @@ from typing import Final
 
 from casty_trio._stores.runs.records import RunEvent
 from casty_trio._wire.serialization.stored.state_codec import stored_name
-from casty_trio._workflows.records import WorkflowState, class_of
+from casty_trio._workflows.records import MessageFilter, WorkflowState, class_of
+from casty_trio.errors import CastyError
 
 _NUMBER: Final = attrgetter("number")
+_MISSING: Final = object()
 
 
 class Inbox:
@@ -36,6 +38,7 @@ class Inbox:
         self.checked: float = -math.inf
         self._state = state
         self._by_class = defaultdict[str, list[RunEvent]](list)
+        self._decoded: dict[int, object] = {}  # only for comparisons: ``run`` gets a copy of its own
         if state.returned:
             self._insert([RunEvent(number, 0.0, "send", body) for number, body in state.returned.items()])
 
@@ -61,7 +64,20 @@ class Inbox:
         messages = self._by_class[stored_name(message.body)]
         del messages[bisect_left(messages, message.number, key=_NUMBER)]
         self._state.returned.pop(message.number, None)
+        self._decoded.pop(message.number, None)
         self._count(message, -1)
+
+    def fits(self, message: RunEvent, wanted: MessageFilter) -> bool:
+        """Whether a message has the attributes in ``wanted.where``. It is decoded once, however many receives check it."""
+        for attribute, value in wanted.where:
+            if message.number not in self._decoded:
+                try:
+                    self._decoded[message.number] = wanted.decode(message.body)
+                except CastyError:
+                    return True  # so the workflow pauses with the reason, and does not wait for ever
+            if getattr(self._decoded[message.number], attribute, _MISSING) != value:
+                return False
+        return True
 
     def unchecked(self, selects: Callable[[str], bool]) -> Iterator[RunEvent]:
         """Iterate over the messages after `checked` whose class ``selects`` accepts, the oldest first."""

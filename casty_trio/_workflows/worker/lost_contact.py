@@ -2,7 +2,7 @@
 
 | The node reaches | Danger | Reaction |
 | --- | --- | --- |
-| workers, but not the store that they reach | its runs keep their places for ever | it downs itself after `STORE_PATIENCE` |
+| workers of its types, but not their store | its runs keep their places for ever | it downs itself after `STORE_PATIENCE` |
 | neither the store nor a majority | its steps run beside those of the next owner | it interrupts them |
 | the store, but no majority | its runs are blamed for a crash | `Worker` records that its loss is no crash |
 
@@ -11,7 +11,7 @@ If all nodes lose the store, nothing happens. A failover of the database must no
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from functools import partial
 from typing import Final
 
@@ -35,19 +35,20 @@ class LostContactGuard:
         cluster.store.on_loss_reported.append(self._down_if_overdue)
         cluster.on_isolated.append(self._interrupt_steps)
 
-    async def notify_owners(self) -> None:
-        """Notify the members that own runs, and have lost the store. Only this report lets them down themselves.
+    async def notify_owners(self, served: Collection[str]) -> None:
+        """Notify the members that have lost the store, and own runs of a ``served`` type. Only then do they down themselves.
 
         Raises:
             StoreUnavailableError: this node does not reach the store either.
         """
         for uid in sorted(self._cluster.store.still_counters):
-            if await self._calls.attempt("owns_runs", partial(self._calls.store.runs.owns_runs, uid)):
+            owned = await self._calls.attempt("owned_kinds", partial(self._calls.store.runs.owned_kinds, uid))
+            if not owned.isdisjoint(served):
                 self._cluster.store.report_owned_runs(uid)
 
     def _down_if_overdue(self) -> None:
         # Only the removal of a member frees its runs. A node without runs stays, because it still forwards messages.
-        # So does the only worker, whose runs nobody reports: it would lose its results, and no node would take over.
+        # So does the only worker of its types, which nobody notifies: it would lose its results, and none would take over.
         store = self._cluster.store
         if store.loss.seconds >= STORE_PATIENCE and store.loss.owns_runs and store.has_lost_store(""):
             self._cluster.down([self._cluster.runtime.uid], "it has workflows, and only other members reach the store")

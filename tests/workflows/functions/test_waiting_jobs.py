@@ -288,3 +288,43 @@ def test_burst_within_a_rate_starts_immediately_and_the_rest_stays_queued() -> N
     run(scenario)
     assert len(times) == 200
     assert times[-1] - times[0] < 0.5
+
+
+def test_jobs_of_an_exhausted_rate_leave_their_queue_to_other_types() -> None:
+    """J17"""
+    queue = Queue(limit=3, name="notify")
+
+    @job(queue=queue, rate=Rate(30, per=10))
+    async def sms() -> None: ...
+
+    async def scenario(sim: Simulation) -> None:
+        async with workers(sim, lambda node: node.serve(sms), "n1") as (_, client):
+            await client.job(sms).start_many([sms.arguments()] * 40)
+            await anyio.sleep(5)
+            info = await client.queues.info("notify")
+            assert (info.running, info.queued) == (1, 9)
+
+    run(scenario)
+
+
+@pytest.mark.slow
+@pytest.mark.anyio
+async def test_urgent_jobs_keep_their_thread_while_they_wait_for_permits() -> None:
+    """J17"""
+    starts: list[str] = []
+
+    @job
+    def export() -> None:
+        starts.append("export")
+
+    @job(queue=Queue(), rate=Rate(1, per=0.1))
+    def mail() -> None:
+        starts.append("mail")
+
+    async with ClusteredActorSystem("app", store=MemoryStore(), settings=settings_for("max_threads")) as node:
+        await node.job(export).start()
+        await node.job(mail, priority=1).start_many([mail.arguments()] * 15)  # they outlast a poll
+        node.serve(mail)
+        node.serve(export)
+        await eventually(lambda: "export" in starts)
+    assert starts.index("export") == 15

@@ -76,13 +76,14 @@ def test_node_gives_up_a_run_whose_take_has_had_no_reply(monkeypatch: pytest.Mon
     run(scenario)
 
 
+@pytest.mark.parametrize("on_start", [lambda _: None, start_worker], ids=["no type", "another type"])
 @pytest.mark.parametrize("has_successor", [False, True])
-def test_only_worker_keeps_its_runs_until_there_is_another_one(has_successor: bool) -> None:
-    """D5. The other member serves nothing at first, like a web server."""
+def test_only_worker_keeps_its_runs_until_there_is_another_one(has_successor: bool, on_start: Any) -> None:
+    """D5. The other member does not serve their type at first."""
 
     async def scenario(sim: Simulation) -> None:
         chores = Chores()
-        async with workers(sim, lambda _: None, "web") as (nodes, client):
+        async with workers(sim, on_start, "web") as (nodes, client):
             await add_node(nodes, "a", on_start=chores.serve_on)
             handle = await chores.start(client, "first", 2)
             await chores.wait_started(1)
@@ -209,7 +210,7 @@ def test_partitions_do_not_count_as_crashes() -> None:
         async with workers(sim, chores.serve_on, *"abc") as (nodes, client):
             handle = await chores.start(client, "report", 40)
             await chores.wait_started(1)
-            for starts in (2, 3):
+            for starts in (2, 3, 4, 5):
                 await nodes.wait_formed(*"abc")
                 sides = chores.nodes[-1], "abc".replace(chores.nodes[-1], "")
                 nodes.split(*sides)
@@ -231,7 +232,7 @@ def test_step_that_freezes_its_nodes_is_paused() -> None:
         chores.then = hang
         async with workers(sim, chores.serve_on, *"ab") as (nodes, client):
             handle = await chores.start(client, "bad")
-            for starts in (1, 2):
+            for starts in (1, 2, 3, 4):
                 await chores.wait_started(starts)
                 await nodes.wait_formed(*"ab")
                 frozen = sim.host(chores.nodes[-1])
@@ -257,5 +258,20 @@ def test_all_workflows_continue_together_after_two_crashes() -> None:
                 await crash_and_restart(nodes, "a")
             await chores.wait_started(24)
             assert not chores.finished
+
+    run(scenario)
+
+
+def test_healthy_workflow_survives_three_kills_of_its_node() -> None:
+    """F11"""
+
+    async def scenario(sim: Simulation) -> None:
+        chores = Chores()
+        async with workers(sim, chores.serve_on, "a") as (nodes, client):
+            handle = await chores.start(client, "export", 10)
+            for starts in (1, 2, 3):
+                await chores.wait_started(starts)
+                await crash_and_restart(nodes, "a")
+            await handle.result()
 
     run(scenario)

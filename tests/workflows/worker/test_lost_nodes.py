@@ -79,7 +79,7 @@ def test_stop_pauses_no_step_with_one_attempt_that_has_not_started() -> None:
     run(scenario)
 
 
-@pytest.mark.parametrize(("neighbours", "most_crashes"), [(0, 2), (3, 5), (20, 6)])
+@pytest.mark.parametrize(("neighbours", "most_crashes"), [(0, 4), (3, 7), (20, 8)])
 def test_number_of_crashes_that_a_workflow_causes_depends_on_its_neighbours(neighbours: int, most_crashes: int) -> None:
     """F11"""
 
@@ -104,7 +104,7 @@ def test_number_of_crashes_that_a_workflow_causes_depends_on_its_neighbours(neig
                     await bad.result()
                 for each in others:
                     await each.result()
-            assert 2 <= sim.host("n1").crashes <= most_crashes
+            assert 4 <= sim.host("n1").crashes <= most_crashes
             tasks.cancel_scope.cancel()
 
     run(scenario)
