@@ -195,6 +195,15 @@ groups:
           summary: "The queue {{ $labels.queue }} has been paused for an hour, and {{ $value }} workflows wait in it."
           description: "`casty-trio queues resume {{ $labels.queue }}` starts them."
 
+      - alert: CastyScheduleFailed # the range keeps it firing while the only node restarts
+        expr: max by (job, namespace, type) (max_over_time(casty_failed_schedules[2m])) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "The last scheduled run of {{ $labels.type }} has failed. `casty-trio top` names the schedule and the run."
+          description: >-
+            `casty-trio inspect TYPE/ID` shows the failure. The alert ends after a successful run, which
+            `casty-trio schedules trigger NAME` can start.
+
       - alert: CastySkippedRuns # after a downtime, a node skips runs before its first scrape, which is no increase
         expr: |
           sum by (job, namespace, type, reason) (

@@ -13,7 +13,7 @@ import traceback
 from collections.abc import Callable
 from contextlib import suppress
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
 from casty_trio._base.errors import SelfAskError
 from casty_trio._base.refs.ref import ActorRef
@@ -247,6 +247,23 @@ async def exit_nursery(
     finally:
         with suppress(Exception):  # its class may not allow it; see `add_note`
             error.__context__ = context
+
+
+class RunObserver(Protocol):
+    """Lets a test notice the failed jobs and workflows that nobody has looked at. ``name`` is ``Type/id``."""
+
+    def on_failure(self, name: str, ref: ActorRef[Any], failure: Exception) -> None: ...
+
+    def on_read(self, name: str) -> None: ...
+
+
+run_observers: list[RunObserver] = []
+
+
+def notify_failure_read(kind: str, workflow_id: str) -> None:
+    """Report to `run_observers` that the program has got the error of a failed run."""
+    for observer in tuple(run_observers):
+        observer.on_read(f"{kind}/{workflow_id}")
 
 
 FailureObserver = Callable[[ActorRef[Any], Exception], None]

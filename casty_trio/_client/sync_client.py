@@ -388,7 +388,7 @@ class SyncWorkflowHandle(Generic[A, R]):
 
     def status(self) -> WorkflowStatus:
         """Return ``"queued"``, ``"running"``, ``"paused"``, ``"completed"``, ``"failed"`` or ``"cancelled"``."""
-        return self.info().status
+        return self._call(lambda handle: handle.status())
 
     def cancel(self, *, force: bool = False) -> None:
         """Request the cancellation of the workflow; see `WorkflowHandle.cancel`."""

@@ -12,6 +12,7 @@ from typing import Any
 from msgspec.structs import asdict
 
 from casty_trio._base.env import RealEnv
+from casty_trio._base.failures import notify_failure_read
 from casty_trio._stores.state_store import is_storable
 from casty_trio._workflows.run_ids import new_job_id
 from casty_trio.django._database import APP, check_schema, connection, outbox, store
@@ -80,6 +81,8 @@ class TaskBackend(BaseTaskBackend):
         for run in find_runs(str(result_id)) if is_storable(str(result_id)) else ():
             path, alias = parse_type_name(run.kind)
             if alias == self.alias:
+                if run.status == "failed":
+                    notify_failure_read(run.kind, run.id)
                 return stored_result(self, path, run)
         raise task_errors.TaskResultDoesNotExist(result_id)
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from types import TracebackType
 from typing import Any, Self
 
-from casty_trio._base.failures import add_note, describe_error, failure_observers, leaf_errors
+from casty_trio._base.failures import add_note, describe_error, failure_observers, leaf_errors, run_observers
 from casty_trio._base.interfaces.events import ActorFailed
 from casty_trio._base.refs.ref import ActorRef
 from casty_trio._base.validation import refuse
@@ -43,6 +43,31 @@ class WorkflowCheckError(CastyError, AssertionError):
     """A run of `check_workflow` differs or fails. The message names the point, the difference and the likely cause."""
 
 
+class FailedRuns:
+    """Collects the jobs and workflows that have used up their attempts, while its block runs. It is a `RunObserver`."""
+
+    def __init__(self) -> None:
+        self._failed: list[tuple[str, ActorFailed]] = []
+        self._read: set[str] = set()  # a caller may get the error before the worker reports it
+
+    def __enter__(self) -> Self:
+        run_observers.append(self)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        run_observers.remove(self)
+
+    def on_failure(self, name: str, ref: ActorRef[Any], failure: Exception) -> None:
+        self._failed.append((name, ActorFailed(ref, failure)))
+
+    def on_read(self, name: str) -> None:
+        self._read.add(name)
+
+    def take_unread(self) -> list[ActorFailed]:
+        failed, self._failed = self._failed, []
+        return [failure for name, failure in failed if name not in self._read]
+
+
 class ActorFailures:
     """Collects the failures of all actors in this process while its ``with`` block runs, and raises an error at the end.
 
@@ -50,6 +75,9 @@ class ActorFailures:
     not matter whether a strategy then restarts or resumes the actor, or whether an ask has raised `ActorFailedError`.
     A workflow that pauses fails with `WorkflowPausedError`; a failed attempt of a step does not count. Actors of every
     system, simulated node and client count. The pytest fixture ``actor_failures`` is such a block around the whole test.
+
+    A job that has used up its attempts also raises the error, unless the program has read its ``result`` or ``info``.
+    So does a workflow that ends with a `StepFailedError`. `seen` does not list these.
 
     Examples:
         >>> async def main() -> None:
@@ -63,6 +91,7 @@ class ActorFailures:
     def __init__(self) -> None:
         self._seen: list[ActorFailed] = []
         self._checked = 0
+        self._runs = FailedRuns()
         self._allowed: tuple[type[Exception], ...] = ()
 
     def __repr__(self) -> str:
@@ -70,12 +99,14 @@ class ActorFailures:
 
     def __enter__(self) -> Self:
         failure_observers.append(self._observe)
+        run_observers.append(self._runs)
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         failure_observers.remove(self._observe)
+        run_observers.remove(self._runs)
         if error is None:
             self.check()
         else:
@@ -129,7 +160,7 @@ class ActorFailures:
             self._seen.append(ActorFailed(ref, failure))
 
     def _take_unexpected(self) -> list[ActorFailed]:
-        new = self._seen[self._checked :]
+        new = self._seen[self._checked :] + self._runs.take_unread()
         self._checked = len(self._seen)
         return [each for each in new if not self._is_allowed(each.failure)]
 

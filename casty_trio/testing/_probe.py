@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
 from types import UnionType
-from typing import Any, ClassVar, Generic, TypeVar, Union, cast, get_args, get_origin, overload
+from typing import Any, ClassVar, Generic, Literal, TypeVar, Union, cast, get_args, get_origin, overload
 
 import anyio
 
@@ -24,6 +24,7 @@ from casty_trio._base.interfaces.events import Terminated
 from casty_trio._base.refs.ref import ActorRef
 from casty_trio._base.validation import check_seconds
 from casty_trio._node.system import ActorSystem
+from casty_trio._wire.serialization.types.message_types import strip_annotation
 from casty_trio.errors import UsageError
 
 SHOWN = 20
@@ -35,7 +36,10 @@ def matches(wanted: object, value: object) -> bool:
     Raises:
         UsageError: the predicate is an async function.
     """
+    wanted = strip_annotation(wanted)
     origin: Any = get_origin(wanted)
+    if origin is Literal:
+        return value in get_args(wanted)
     if origin is Union or isinstance(wanted, UnionType):
         return any(matches(member, value) for member in get_args(wanted))
     if isinstance(wanted, type):
@@ -55,6 +59,7 @@ def matches(wanted: object, value: object) -> bool:
 
 def describe(wanted: object) -> str:
     """Describe an expected value for an error message."""
+    wanted = None if wanted is None else strip_annotation(wanted)
     if isinstance(wanted, type):
         return f"an instance of {wanted.__qualname__}"
     if isinstance(wanted, UnionType) or get_origin(wanted) is not None:

@@ -85,8 +85,8 @@ def actor_system(request: pytest.FixtureRequest, actor_failures: ActorFailures, 
 def entity_system(request: pytest.FixtureRequest, actor_failures: ActorFailures, actor_store: Any) -> Any:
     """A `TestSystem` for one async test: one node with a store in memory and without ports. See `actor_system`.
 
-    The test fails if a method fails, also after a tell or a timer, or if a workflow pauses. After the test, entities handle
-    the remaining tells.
+    The test fails if a method fails, also after a tell or a timer, if a workflow pauses, or if a job fails unnoticed.
+    After the test, entities handle the remaining tells.
     """
     return _open(request, "entity_system", TestSystem(store=actor_store))
 

@@ -10,6 +10,7 @@ import dataclasses
 import reprlib
 from collections import Counter, deque
 from collections.abc import Collection, Mapping, Sequence, Set
+from types import MemberDescriptorType
 from typing import Final, TypeAlias, cast
 
 Observation: TypeAlias = dict[str, Counter[str]]
@@ -45,8 +46,29 @@ def differences(found: Observation, expected: Sequence[Observation]) -> list[str
         allowed = [each.get(name, Counter()) for each in expected]
         counts = {item: [each[item] for each in allowed] for some in (part, *allowed) for item in some}
         if not all(min(numbers) <= part[item] <= max(numbers) for item, numbers in counts.items()):
-            lines.append(f"{name} has {_show(part)} instead of {' or '.join(dict.fromkeys(map(_show, allowed)))}")
+            lines.append(_describe_difference(name, part, allowed))
     return lines
+
+
+def mixtures(found: Observation, expected: Sequence[Observation]) -> list[str]:
+    """Return a line for each element of ``found`` that has more items than in all results in ``expected``, or fewer."""
+    lines: list[str] = []
+    for name, part in found.items():
+        allowed = [each.get(name, Counter()) for each in expected]
+        totals = [each.total() for each in allowed]
+        if not min(totals) <= part.total() <= max(totals):
+            lines.append(_describe_difference(name, part, allowed))
+    if not lines:  # the scenario may return the dict of a fake itself, so that each effect is an element
+        sizes = [len(each) for each in expected]
+        if not min(sizes) <= len(found) <= max(sizes):
+            lines.append(
+                _describe_difference("the result", Counter(found.keys()), [Counter(each.keys()) for each in expected])
+            )
+    return lines
+
+
+def _describe_difference(name: str, part: Counter[str], allowed: Sequence[Counter[str]]) -> str:
+    return f"{name} has {_show(part)} instead of {' or '.join(dict.fromkeys(map(_show, allowed)))}"
 
 
 def _items(value: object) -> list[str] | None:
@@ -68,10 +90,17 @@ def _text(value: object) -> str:
     if dataclasses.is_dataclass(cls):
         fields = {field.name: getattr(value, field.name) for field in dataclasses.fields(cls) if field.compare}
     elif cls.__repr__ is object.__repr__:  # it would show the address in memory
-        fields = getattr(value, "__dict__", {})
+        fields = _attributes(value)
     else:
         return repr(value)
     return f"{cls.__name__}({', '.join(f'{name}={_text(each)}' for name, each in fields.items())})"
+
+
+def _attributes(value: object) -> dict[str, object]:
+    """Return the attributes in the slots and the ``__dict__`` of an object."""
+    classes = [vars(cls) for cls in type(value).__mro__ if "__slots__" in vars(cls)]
+    slots = [name for members in classes for name, each in members.items() if isinstance(each, MemberDescriptorType)]
+    return {**{name: getattr(value, name) for name in slots if hasattr(value, name)}, **getattr(value, "__dict__", {})}
 
 
 def _show(part: Counter[str]) -> str:

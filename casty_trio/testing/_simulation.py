@@ -28,6 +28,7 @@ import anyio
 import trio
 from anyio.abc import ByteStream, Listener
 
+from casty_trio._actors.shutdown.phases import watch_hooks
 from casty_trio._base.env import Env, default_env
 from casty_trio._base.validation import check_seconds
 from casty_trio._stores.sqlite.store import first_wall_time, reach_memory_store
@@ -159,6 +160,18 @@ class _Process:
         self.paused = False
         self.crashed = False
         self.error: Exception | None = None
+        self._hook_scopes: list[anyio.CancelScope] = []
+
+    def watch_hooks(self, scope: anyio.CancelScope) -> None:
+        self._hook_scopes.append(scope)
+        if self.crashed:
+            scope.cancel()
+
+    def crash(self) -> None:
+        self.crashed = True
+        self.scope.cancel()
+        for scope in self._hook_scopes:
+            scope.cancel()
 
 
 class SimulatedHost:
@@ -240,6 +253,7 @@ class SimulatedHost:
     async def _live(self, process: _Process, program: NodeProgram, scope: trio.CancelScope) -> None:
         process.root = trio.lowlevel.current_task()
         reach_memory_store.set(self._reach_store)
+        watch_hooks.set(process.watch_hooks)
         try:
             with process.scope:
                 await program(self.env, self.name)
@@ -263,6 +277,9 @@ class SimulatedHost:
     def crash(self, *, reset: bool = False) -> None:
         """End the program without a chance to send or write anything.
 
+        Hooks of ``on_shutdown`` do not start, and running ones are cancelled. The program still unwinds, so ``finally``
+        blocks and ``post_stop`` can change a fake. They reach neither the network nor a `MemoryStore`.
+
         Parameters:
             reset: whether only the process dies. Then the machine resets its connections and refuses new ones. Otherwise the
                 machine is off and does not reply until the next start.
@@ -271,8 +288,7 @@ class SimulatedHost:
         # The network goes first. Otherwise, the `finally` blocks of the program could still notify its peers.
         self._network.take_off(self.name, refusing=reset)
         if self._process is not None:
-            self._process.crashed = True
-            self._process.scope.cancel()
+            self._process.crash()
             self._thaw(self._process)
 
     def pause(self) -> None:

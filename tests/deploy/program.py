@@ -37,6 +37,12 @@ async def send_receipt(*, fails: bool) -> None:
         raise ConnectionError("no mail server")
 
 
+@job(attempts=1)
+async def back_up(file: str) -> None:
+    if await anyio.Path(file).exists():
+        raise OSError("no space left on device")
+
+
 @dataclass(frozen=True)
 class Mail:
     file: str
@@ -60,4 +66,5 @@ def start(system: ClusteredActorSystem) -> None:
     system.serve(Refund)
     system.spawn(Behaviors.sharded(mailer, num_shards=12), "mailer")
     system.serve(send_receipt)
+    system.serve(back_up)
     system.spawn(Behaviors.singleton(mailer("newsletter")), "newsletter")

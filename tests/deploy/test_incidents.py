@@ -15,8 +15,9 @@ from pathlib import Path
 
 import pytest
 
+from casty_trio import Every
 from tests.deploy.cluster import WatchedCluster
-from tests.deploy.program import Mail, Refund, Till
+from tests.deploy.program import Mail, Refund, Till, back_up
 from tests.deploy.prometheus import DEPLOY, promtool
 from tests.stores.postgres import crash, query
 
@@ -137,6 +138,26 @@ def test_jobs_that_mostly_fail(cluster: WatchedCluster) -> None:
         cluster.assert_named("failed send_receipt")
     finally:
         cluster.run_jobs(10, fails=False)
+
+
+def test_failed_scheduled_run_fires_through_restarts_until_a_run_succeeds(cluster: WatchedCluster, tmp_path: Path) -> None:
+    schedules = cluster.client.schedules
+    file = tmp_path / "incident"
+    file.touch()
+    cluster.portal.call(lambda: schedules.set("nightly", back_up, Every(hours=24), argument=back_up.arguments(str(file))))
+    try:
+        cluster.portal.call(schedules.trigger, "nightly")
+        assert "back_up has failed" in cluster.wait_for_alert("CastyScheduleFailed")["annotations"]["summary"]
+        for node in cluster.addresses:
+            cluster.restart(node)
+        time.sleep(3)  # the shortened range of the rule, so that no sample of an old process counts
+        cluster.wait_for_alert("CastyScheduleFailed")
+        cluster.assert_named("schedule nightly")
+        file.unlink()
+        cluster.portal.call(schedules.trigger, "nightly")
+        cluster.wait_until_healthy()
+    finally:
+        cluster.portal.call(schedules.delete, "nightly")
 
 
 def test_stopped_database(cluster: WatchedCluster) -> None:

@@ -13,7 +13,7 @@ import trio.testing
 from anyio.abc import ByteStream
 from hypothesis import given, strategies as st
 
-from casty_trio import MemoryStore
+from casty_trio import ActorSystem, MemoryStore
 from casty_trio.errors import UsageError
 from casty_trio.testing import Conditions, SimulatedEnv, Simulation, simulate
 
@@ -460,3 +460,27 @@ def test_only_the_host_that_has_lost_the_store_misses_it_until_all_faults_end() 
         return [*seen, await reaches("one")]
 
     assert simulate(scenario, seed=1).value == [False, True, False, True]
+
+
+@pytest.mark.parametrize(("crash_at", "expected"), [(0.5, []), (1.25, ["started"]), (2, ["started", "ended"])])
+def test_no_shutdown_hook_runs_after_a_crash(crash_at: float, expected: list[str]) -> None:
+    seen: list[str] = []
+
+    async def hook() -> None:
+        seen.append("started")
+        await trio.sleep(0.5)
+        seen.append("ended")
+
+    async def program(env: SimulatedEnv, name: str) -> None:
+        async with ActorSystem(name, env=env) as system:
+            system.on_shutdown("before-leave", hook)
+            await trio.sleep(1)
+
+    async def scenario(sim: Simulation) -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(sim.host("a").run, program)
+            await trio.sleep(crash_at)
+            sim.host("a").crash()
+
+    simulate(scenario, 1)
+    assert seen == expected

@@ -5,11 +5,12 @@ from __future__ import annotations
 import math
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Any
+from typing import Annotated, Any, Literal, NewType
 
 import anyio
 import pytest
 from trio.testing import MockClock
+from typing_extensions import TypeAliasType
 
 from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors, UsageError
 from casty_trio.errors import SettingsError
@@ -252,3 +253,19 @@ async def test_invalid_time_limits_are_refused_immediately(bad: Any) -> None:
             pytest.fail("the block was entered")
         assert anyio.current_time() - before < 0.5
         await probe.expect("kept", within=math.inf)
+
+
+Event = TypeAliasType("Event", Added | Removed)
+Word = TypeAliasType("Word", Literal["yes", "no"])
+Amount = NewType("Amount", int)
+
+
+@pytest.mark.parametrize(("wanted", "message"), [(Event, Added(1)), (Word, "no"), (Amount, 0), (Annotated[int, ""], 1)])
+async def test_alias_matches_like_its_type(wanted: Any, message: object) -> None:
+    async with ActorSystem("test") as system:
+        probe = TestProbe(system)
+        probe.ref.tell(message)
+        probe.ref.tell("other")
+        assert await probe.expect(wanted) == message
+        with pytest.raises(AssertionError, match="expected an instance of"):
+            await probe.expect(wanted)

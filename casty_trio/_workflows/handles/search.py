@@ -11,7 +11,7 @@ from typing import Any, Final, Self, cast, get_args
 from anyio.lowlevel import checkpoint
 
 from casty_trio._base.env import Env
-from casty_trio._base.failures import UnstorableIdError
+from casty_trio._base.failures import UnstorableIdError, notify_failure_read
 from casty_trio._base.interfaces.workflow_handle import WorkflowInfo, WorkflowStatus
 from casty_trio._base.validation import check_choice, check_flag, check_text, refuse
 from casty_trio._durable.entities.find import check_id_range
@@ -73,6 +73,8 @@ class FoundWorkflows(AsyncIterator[tuple[str, WorkflowInfo]]):
                 self._has_ended = not found
         run = self._page.popleft()
         self._rest = query_after(self._rest, run)
+        if run.info.status == "failed":
+            notify_failure_read(run.info.type, run.id)
         return run.id, run.info
 
     @property

@@ -8,18 +8,18 @@ from typing import Final, cast
 from casty_trio._actors.base_runtime import BaseRuntime
 from casty_trio._actors.mailbox.dead_letters import DeadLetterRef
 from casty_trio._actors.metrics.meters import WorkflowMeter
-from casty_trio._base.failures import describe_error, notify_failure_observers
+from casty_trio._base.failures import describe_error, leaf_errors, notify_failure_observers, run_observers
 from casty_trio._base.logs import PrefixedLog, library_logger
 from casty_trio._base.refs.address import ActorAddress, quote_name
 from casty_trio._stores.runs.records import RunRow
 from casty_trio._wire.serialization.stored.secret_mask import SecretMask
 from casty_trio._wire.serialization.stored.state_codec import StateCodec
-from casty_trio._workflows.records import RunStart, WorkflowState, count_by_class, decode_record
+from casty_trio._workflows.records import RunStart, WorkflowState, count_by_class, decode_record, start_and_state
 from casty_trio._workflows.replay.execution import End, PauseReason
 from casty_trio._workflows.steps.attempts import Attempt
 from casty_trio._workflows.steps.sentry import SentryScope, new_sentry_scope
 from casty_trio._workflows.worker.tracebacks import StepError, without_callers
-from casty_trio.errors import CastyError, DecodeError, WorkflowPausedError
+from casty_trio.errors import CastyError, DecodeError, StepFailedError, WorkflowPausedError
 
 _log = library_logger("actor")
 
@@ -96,9 +96,17 @@ class WorkflowFailureReporter:
             return
         step = self.step_error
         error, sentry = (step.error, step.sentry) if step is not None and step.has_ended(self._row) else (end.error, None)
+        if run_observers and self._is_unexpected(end.error):
+            for observer in tuple(run_observers):
+                observer.on_failure(f"{self._type_name}/{self._row.id}", self._ref(), cast("Exception", error))
         error = self.secrets.mask_error(error)
         with self._reporting(f"the workflow has failed: {end.reason}", error, sentry):
             self.log.error("failed after %.3f s: %s", seconds, end.reason, exc_info=without_callers(error))
+
+    def _is_unexpected(self, error: BaseException) -> bool:
+        """Whether the run has used up its attempts, and no parent gets the error. Other errors are deliberate results."""
+        start, _ = start_and_state(self._row)
+        return start.parent is None and any(isinstance(each, StepFailedError) for each in leaf_errors(error))
 
     def _reporting(self, text: str, error: BaseException, sentry: SentryScope | None) -> AbstractContextManager[None]:
         """Send an event to Sentry, in the scope of an attempt or else of the run. The block logs the same error."""

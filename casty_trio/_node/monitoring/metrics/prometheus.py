@@ -227,6 +227,9 @@ def _job_metrics(report: NodeReport) -> Iterator[Metric]:
     unserved: dict[Labels, float] = {(each.name,): 0 for each in report.types if each.workflows}
     unserved |= {(key,): number for key, number in report.unserved_workflows.items()}
     yield _metric("unserved_workflows", "Unfinished workflows that no node serves, at most 100.", ("type",), unserved)
+    failed: dict[Labels, float] = {(each.name,): 0 for each in report.types if each.workflows}
+    failed |= {(key,): len(schedules) for key, schedules in report.failed_schedules.items()}
+    yield _metric("failed_schedules", "Schedules whose last run has failed.", ("type",), failed)
     runs: dict[Labels, float] = {(key, why): n for key, each in report.skipped_runs.items() for why, n in each.items()}
     yield _metric("skipped_runs_total", "Skipped times of schedules and recurring timers.", ("type", "reason"), runs)
 
