@@ -6,7 +6,7 @@ from typing import Annotated, Any
 import pytest
 
 from casty_trio._wire.serialization.stored.annotation_codec import AnnotationCodec
-from casty_trio.errors import EncodeError
+from casty_trio.errors import DecodeError, EncodeError
 from tests.wire.serialization.stored import state_codec
 
 
@@ -28,4 +28,6 @@ def test_annotation_may_have_metadata_without_a_hash() -> None:
 
 
 def test_value_of_another_type_has_no_unknown_field() -> None:
-    assert codec_of(list[int]).describe_unknown_field(codec_of(str).encode("five")) == ""
+    with pytest.raises(DecodeError) as raised:
+        codec_of(list[int]).load_argument(codec_of(str).encode("five"))
+    assert type(raised.value) is DecodeError
