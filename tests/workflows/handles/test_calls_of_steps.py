@@ -301,3 +301,30 @@ def test_check_workflow_passes_a_call_that_is_idempotent_by_itself() -> None:
         return await run_job(system, naming)
 
     check_workflow(scenario, cancel=False)
+
+
+async def test_key_does_not_keep_the_error_of_a_workflow_that_starts_later(
+    autojump_clock: MockClock, entity_system: TestSystem
+) -> None:
+    """E3."""
+
+    class Relay(Entity[int], num_shards=1):
+        async def relay(self) -> None:
+            await self.ctx.entity(Tally, "t").add("before")
+            await self.ctx.workflow(Inbox, "i").send(Note("a"))
+
+    @job
+    async def early() -> None:
+        ctx = current_workflow()
+        if ctx.attempt == 2:
+            await ctx.workflow(Inbox, "i").start()
+        await ctx.entity(Relay, "r", idempotency_key=ctx.call_id).relay()
+        if ctx.attempt == 2:
+            raise ConnectionError
+
+    system: Any = entity_system
+    for each in (Tally, Inbox, echo, Relay):
+        system.serve(each)
+    with anyio.fail_after(60):
+        await run_job(system, early)
+    assert await effects(system) == {"before": 1, "a": 1}
