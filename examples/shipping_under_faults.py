@@ -123,7 +123,7 @@ def ships_once(seed: int, *, careful: bool) -> bool:
 
 
 def main() -> None:
-    logging.disable(logging.WARNING)  # unreachable nodes are expected
+    logging.disable(logging.ERROR)  # unreachable nodes are expected, and so are commits that a crash interrupts
     print("the careful warehouse ships each order once:", all(ships_once(seed, careful=True) for seed in range(5)))
     print("the careless warehouse ships each order once:", all(ships_once(seed, careful=False) for seed in range(100)))
 

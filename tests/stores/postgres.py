@@ -10,6 +10,7 @@ import atexit
 import os
 import shutil
 import signal
+import socket
 import subprocess
 import tempfile
 import time
@@ -125,10 +126,15 @@ def pgbouncer(database: str, size: int = 2) -> Generator[str]:
             shutil.chown(folder, user)
         with subprocess.Popen([program, "--quiet", "ini"], cwd=folder, user=user) as process:
             try:
-                _wait_until((folder / ".s.PGSQL.6432").exists)
+                _wait_until(lambda: _is_listening(folder / ".s.PGSQL.6432"))
                 yield make_conninfo(database, host=name, port=6432)
             finally:
                 process.kill()
+
+
+def _is_listening(path: Path) -> bool:
+    with socket.socket(socket.AF_UNIX) as probe:  # the file exists before its server listens
+        return probe.connect_ex(str(path)) == 0
 
 
 @cache
