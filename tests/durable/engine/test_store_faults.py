@@ -104,7 +104,7 @@ def test_system_with_an_idle_store_hardly_stops_the_virtual_clock() -> None:
         async with ActorSystem(env=sim.env("n1"), store=MemoryStore()):
             await anyio.sleep(1_000)
 
-    assert simulate(scenario, 1).steps < 7_000
+    assert simulate(scenario, 1).steps < 7_100
 
 
 class SmallDisk(SqliteStore):

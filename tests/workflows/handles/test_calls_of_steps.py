@@ -171,6 +171,8 @@ async def test_retry_loses_no_command_and_doubles_none_with_a_key(kind: str, tmp
 async def test_key_that_an_attempt_reuses_gets_one_warning(
     node: TestSystem, command: str, caplog: pytest.LogCaptureFixture
 ) -> None:
+    """F1."""
+
     @job
     async def careless() -> None:
         for _ in range(3):
@@ -225,6 +227,8 @@ async def test_forgotten_await_pauses_a_job(node: TestSystem, actor_failures: Ac
 
 @pytest.mark.extended
 async def test_key_of_a_message_counts_until_the_run_ends(node: TestSystem) -> None:
+    """F1."""
+
     @job
     async def patient() -> None:
         await give("send", "k")

@@ -103,6 +103,7 @@ async def test_each_of_many_failed_jobs_has_an_event_with_its_own_scope(events: 
     assert sorted(each["tags"]["workflow.id"] for each in events) == list("abcdefgh")
     for each in events:
         name = each["tags"]["workflow.id"]
+        assert (await office.node.workflow(Job, name).info()).status == "failed"
         assert [tag for tag in each["tags"] if tag.startswith("mark")] == [f"mark-{name}"]
         assert [crumb["message"] for crumb in each["breadcrumbs"]["values"]] == [name]
     sentry_sdk.capture_message("outside")
