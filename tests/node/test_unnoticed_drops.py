@@ -98,10 +98,10 @@ def test_a_full_buffer_warns_once(settings: SingletonSettings | ShardingSettings
             for number in range(settings.buffer + 5):
                 ref.tell(number)
             await anyio.sleep(0.1)
+            [warning] = drops_in(caplog)  # the stop has its own warning about the rest of the buffer
+            assert f"raise {type(settings).__name__}.buffer" in warning
 
     simulate(scenario, seed=1)
-    [warning] = drops_in(caplog)
-    assert f"raise {type(settings).__name__}.buffer" in warning
 
 
 @pytest.mark.parametrize("kind", ["entity", "entity of a client", "singleton"])
