@@ -14,7 +14,7 @@ from casty_trio._wire.serialization.memory_limit import MemoryLimit
 from casty_trio._wire.serialization.stored.class_notes import split_notes
 from casty_trio._wire.serialization.stored.state_codec import StateCodec, encode
 from casty_trio._wire.serialization.stored.unknown_fields import describe_unknown_field
-from casty_trio._wire.serialization.stored.versions import StoredType
+from casty_trio._wire.serialization.stored.versions import NotesCodec
 from casty_trio._wire.serialization.types.type_inspection import MAX_CACHED
 from casty_trio._wire.serialization.types.type_names import set_wire_name, wire_name
 from casty_trio.errors import DecodeError, EncodeError
@@ -82,7 +82,7 @@ class AnnotationCodec:
         codec.codec.register(self._holder)
         self._may_change = codec.codec.inspector.runs_program_code(annotation)
         self.is_stored: bool = True
-        self._type = StoredType(codec.codec, annotation)
+        self._type = NotesCodec(codec.codec, annotation)
         self._is_type_checked = False
 
     def encode(self, value: object, *, check: bool = False) -> bytes:
@@ -117,10 +117,10 @@ class AnnotationCodec:
         return split_notes(stored)[1]
 
     def upcast(self, stored: bytes) -> bytes:
-        """Return the body of a stored value in the versions of this program. See `StoredType.upcast` for errors."""
+        """Return the body of a stored value in the versions of this program. See `NotesCodec.upcast` for errors."""
         return self._stored_type().upcast(stored)
 
-    def _stored_type(self) -> StoredType:
+    def _stored_type(self) -> NotesCodec:
         if not self._is_type_checked:  # values that are only sent need no warning
             self._is_type_checked = True
             self._codec.warn_of_nested_upcasters(self._type)

@@ -11,7 +11,7 @@ from casty_trio._wire.serialization.memory_limit import MemoryLimit
 from casty_trio._wire.serialization.protocol_messages import MALFORMED
 from casty_trio._wire.serialization.stored.annotation_codec import AnnotationCodec
 from casty_trio._wire.serialization.stored.state_codec import StateCodec, encode
-from casty_trio._wire.serialization.stored.versions import StoredType
+from casty_trio._wire.serialization.stored.versions import NotesCodec
 from casty_trio.errors import DecodeError, EncodeError
 
 MAX_DEPTH: Final = 100
@@ -28,7 +28,7 @@ class JsonCodec(AnnotationCodec):
 
     def __init__(self, codec: StateCodec, module: str, owner: str, field: str) -> None:
         super().__init__(codec, module, owner, field, Any)
-        self._type = StoredType(codec.codec, NoneType)  # the values have no classes
+        self._type = NotesCodec(codec.codec, NoneType)  # the values have no classes
 
     def encode(self, value: object, *, check: bool = False) -> bytes:
         try:

@@ -24,7 +24,7 @@ from casty_trio._wire.serialization.codec import Codec
 from casty_trio._wire.serialization.protocol_messages import MALFORMED
 from casty_trio._wire.serialization.refs import RefReader
 from casty_trio._wire.serialization.stored.class_notes import ClassNotes, join_notes, split_notes
-from casty_trio._wire.serialization.stored.versions import CONTAINERS, StoredType, upcast_object
+from casty_trio._wire.serialization.stored.versions import CONTAINERS, NotesCodec, upcast_object
 from casty_trio._wire.serialization.types.encoding_errors import container_advice, name_of
 from casty_trio._wire.serialization.types.field_defaults import refuse_shared_containers
 from casty_trio._wire.serialization.types.immutable_collections import as_builtin
@@ -111,7 +111,7 @@ class StateCodec:
         self._for_readers: dict[type, bool] = {}  # the same for `register_for_readers`
         self._checked_states: set[tuple[Any, ...]] = set()
         self._fingerprints: dict[tuple[Any, ...], bytes] = {}
-        self._stored_types: dict[type, StoredType] = {}
+        self._stored_types: dict[type, NotesCodec] = {}
         self._foreign = foreign
         self._warn = warn
         self._warned: set[Hashable] = set()
@@ -124,7 +124,7 @@ class StateCodec:
         if not self._declared.get(types):
             self._declared[types] = self.codec.register(*types)
         if not is_repeated:
-            self.warn_of_nested_upcasters(*(StoredType(self.codec, each) for each in types))
+            self.warn_of_nested_upcasters(*(NotesCodec(self.codec, each) for each in types))
 
     def register_for_readers(self, cls: type) -> None:
         """Allow whole values of a class that their readers name, such as events. Fields of any type do not admit it."""
@@ -143,7 +143,7 @@ class StateCodec:
                         refuse_shared_containers(info.cls)
             self._checked_states.add(types)
 
-    def warn_of_nested_upcasters(self, *types: StoredType) -> None:
+    def warn_of_nested_upcasters(self, *types: NotesCodec) -> None:
         outermost = [info.annotation for each in types for info in each.outermost]
         for cls, stored in self.codec.registry.nested_classes(outermost).items():
             if isinstance(cls, type) and upcasters_of(cls):
@@ -274,9 +274,9 @@ class StateCodec:
         bare = self._stored_type(cls).upcast(bytes(body)) if cls in CONTAINERS else split_notes(bytes(body))[1]
         return name, upcast_object(name, upcasters_of(cls), bare, version)
 
-    def _stored_type(self, cls: type) -> StoredType:
+    def _stored_type(self, cls: type) -> NotesCodec:
         if cls not in self._stored_types:
-            self._stored_types[cls] = StoredType(self.codec, cls)
+            self._stored_types[cls] = NotesCodec(self.codec, cls)
         return self._stored_types[cls]
 
     def comparable(self, stored: bytes) -> Hashable:

@@ -43,7 +43,7 @@ _TRANSPARENT: Final = {*HOLDERS, TypeKind.UNION, TypeKind.PLAIN_UNION, TypeKind.
 _CLASSES: Final = {TypeKind.DATA, TypeKind.CUSTOM, TypeKind.ENUM}
 
 
-class StoredType:
+class NotesCodec:
     """Writes and reads the `ClassNotes` for the encoded values of one registered annotation.
 
     Attributes:
@@ -172,7 +172,7 @@ def _stored_class(info: TypeInfo) -> Any:
 
 
 def upcast_object(name: str, upcasters: tuple[Upcaster, ...], body: bytes, version: int) -> bytes:
-    """Convert the encoded fields of one object from ``version`` to that of its class. See `StoredType.upcast` for errors."""
+    """Convert the encoded fields of one object from ``version`` to that of its class. See `NotesCodec.upcast` for errors."""
     if version == 1 + len(upcasters):
         return body
     try:
