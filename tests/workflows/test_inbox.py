@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import ClassVar
@@ -192,3 +193,51 @@ async def test_receives_with_where_share_the_decoded_messages(is_concurrent: boo
         system.serve(Import)
         assert await handle.result() == list(range(20))
         assert Counted.created == 2 * 20
+
+
+@dataclass(frozen=True)
+class Key:
+    number: int
+    comparisons: ClassVar[int] = 0
+
+    def __eq__(self, other: object) -> bool:
+        Key.comparisons += 1
+        return isinstance(other, Key) and other.number == self.number
+
+    def __hash__(self) -> int:
+        return self.number
+
+
+@dataclass
+class Tagged:
+    key: Key
+    mutable: set[int]
+    frozen: frozenset[int]
+
+
+async def received_keys(filters: list[dict[str, object]], keys: Iterable[int]) -> list[int]:
+    """Open a receive for each filter, while a message for each key is waiting."""
+
+    class Import(Workflow[int, list[int]]):
+        async def run(self, _: int) -> list[int]:
+            messages = await self.ctx.gather(*(self.ctx.receive(Tagged, where=each) for each in filters))
+            return [each.key.number for each in messages]
+
+    async with ClusteredActorSystem("shop", store=MemoryStore()) as system:
+        handle = system.workflow(Import, "all")
+        await handle.start(0)
+        for number in keys:
+            await handle.send(Tagged(Key(number), {1}, frozenset({1})))
+        Key.comparisons = 0
+        system.serve(Import)
+        return await handle.result()
+
+
+async def test_message_is_compared_only_with_the_receive_for_its_values() -> None:
+    assert await received_keys([{"key": Key(each)} for each in range(50)], reversed(range(50))) == list(range(50))
+    assert Key.comparisons == 50
+
+
+async def test_oldest_fitting_receive_gets_a_message_with_any_kind_of_values() -> None:
+    filters: list[dict[str, object]] = [{name: kind({1})} for kind in (set, frozenset) for name in ("mutable", "frozen")]
+    assert await received_keys([*filters, {}, *filters], range(9)) == list(range(9))

@@ -42,7 +42,6 @@ class EventClasses:
         self._subclasses: dict[str, type] = {
             wire_name(each): each for cls in types if is_data(cls) for each in subclasses(cls) if is_data(each)
         }
-        self._selected: set[str] = set()  # a workflow checks each message against each of its open receives
         self._codec = codec.codec
         self._decode = codec.decode
         self._modules = {cls.__module__ for cls in types}
@@ -51,15 +50,11 @@ class EventClasses:
 
     def selects(self, name: str) -> bool | None:
         """Whether the reader decodes the events with the wire name ``name``; None if this program lacks their class."""
-        if name in self._selected:
-            return True
         cls = self._codec.registry.class_named(name)
         if cls is None and name in self._subclasses:
             cls = self._subclasses[name]
             self._codec.registry.register_undeclared(cls)
-        if cls is not None and issubclass(cls, self._types):
-            self._selected.add(name)
-        return None if cls is None else name in self._selected
+        return None if cls is None else issubclass(cls, self._types)
 
     def decode(self, stored: bytes, log: ThrottledLogger) -> list[Any]:
         """Return a stored event in a list, or an empty list if the reader skips it.
