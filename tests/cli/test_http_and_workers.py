@@ -239,3 +239,26 @@ def test_secret_of_the_cluster_is_refused_as_token(tmp_path: Path, capsys: pytes
     (file := tmp_path / "secret").write_text(f"{TOKEN * 2}\n")
     assert main(["node", "--system=shop", "--http=127.0.0.1:0", f"--secret-file={file}", f"--http-token-file={file}"]) == 1
     assert "is the secret of the cluster" in capsys.readouterr().err
+
+
+READS_INPUT = """
+import subprocess
+
+subprocess.run(["cat"], timeout=20)
+
+async def program(system):
+    subprocess.run(["cat"], timeout=20)
+    print("the input has ended", flush=True)
+"""
+
+
+@pytest.mark.parametrize("option", ["--workers=1", "--reload"])
+def test_subprocess_of_a_worker_does_not_read_the_control_pipe(
+    node: Node, option: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (node.folder / "reads_input.py").write_text(READS_INPUT)
+    monkeypatch.setenv("PYTHONPATH", str(node.folder), prepend=os.pathsep)
+    node.start("reads_input:program", option, f"--store={node.folder / 'db'}")
+    assert node.logged("the input has ended|timed out") == ["the input has ended"]
+    node.process.terminate()
+    assert node.process.wait(60) == 0

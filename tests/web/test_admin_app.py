@@ -43,6 +43,18 @@ def mounted(**options: Any) -> FastAPI:
     return app
 
 
+def behind_proxy(app: ASGIApp, prefix: str) -> ASGIApp:
+    async def remove_prefix(scope: Scope, receive: Receive, send: Send) -> None:
+        assert scope["path"].startswith(f"{prefix}/")
+        await app({**scope, "path": scope["path"].removeprefix(prefix)}, receive, send)
+
+    return remove_prefix
+
+
+def destination(response: httpx.Response) -> str:
+    return str(response.url.join(response.headers["location"]))
+
+
 async def test_probes_follow_the_life_of_a_node() -> None:
     system = TestSystem()
     http, seen = connect(web.admin_app(system), REMOTE), list[tuple[int, int, str]]()
@@ -109,7 +121,7 @@ async def test_app_without_a_token_logs_a_link_that_logs_in(caplog: pytest.LogCa
     http = connect(app := mounted())
     link = await logged_link(app, caplog, "/ops/admin/")
     assert link.startswith("http://127.0.0.1:8558/ops/admin/?token=")  # not at the host that the stranger has named
-    assert (await http.get(link)).headers["location"] == "/ops/admin/"
+    assert destination(await http.get(link)) == "http://127.0.0.1:8558/ops/admin/"
     assert (await http.get("/ops/admin/nothing")).status_code == 404
 
 
@@ -171,7 +183,7 @@ async def test_refused_requests_repeat_the_link_rarely(
 @pytest.mark.parametrize(("page", "target"), [("/entity?id=a%2Fb&", "/entity?id=a%2Fb"), ("//example.org/?", "/")])
 async def test_link_leads_to_its_page_without_the_token(page: str, target: str) -> None:
     response = await connect(web.admin_app(token=TOKEN)).get(f"http://localhost{page}token={TOKEN}")
-    assert response.headers["location"] == target
+    assert destination(response) == f"http://localhost{target}"
 
 
 async def test_protected_app_needs_no_token() -> None:
@@ -196,22 +208,50 @@ async def test_browser_logs_in_and_returns_to_its_page() -> None:
     http = connect(mounted(token=TOKEN), REMOTE, "https://example.com")
     page = await http.get("/ops/admin/nothing?id=1&x=2", headers={"Accept": "text/html"})
     assert page.status_code == 401
-    assert 'action="/ops/admin/login"' in page.text
-    assert 'value="/ops/admin/nothing?id=1&amp;x=2"' in page.text
+    assert 'action="./login"' in page.text
+    assert 'value="/nothing?id=1&amp;x=2"' in page.text
     wrong = await http.post("/ops/admin/login", data={"token": "guess", "next": '/ops/admin/"><b>'})
     assert (wrong.status_code, "<b>" in wrong.text, len(http.cookies)) == (401, False, 0)
-    response = await http.post("/ops/admin/login", data={"token": TOKEN, "next": "/ops/admin/nothing"})
+    response = await http.post("/ops/admin/login", data={"token": TOKEN, "next": "/nothing"})
     cookie = response.headers["set-cookie"]
-    assert response.headers["location"] == "/ops/admin/nothing"
-    assert {"HttpOnly", "SameSite=lax", "Secure", "Path=/ops/admin"} <= set(cookie.split("; "))
+    assert destination(response) == "https://example.com/ops/admin/nothing"
+    assert {"HttpOnly", "SameSite=lax", "Secure"} <= set(cookie.split("; "))
+    assert [each.path for each in http.cookies.jar] == ["/ops/admin"]
     assert TOKEN not in cookie
     assert (await http.get("/ops/admin/nothing")).status_code == 404
 
 
-@pytest.mark.parametrize("target", ["https://example.org/", "//example.org", "/\\example.org", "/\t/example.org"])
+@pytest.mark.parametrize("by_link", [False, True])
+@pytest.mark.parametrize("page", ["/?a=1", "/entity?id=..%2Fb", "/api/top?limit=1"])
+@pytest.mark.parametrize("mount", ["", "/ops/admin"])
+@pytest.mark.parametrize("prefix", ["", "/tools/casty"])
+async def test_login_stays_below_its_prefix(prefix: str, mount: str, page: str, by_link: bool) -> None:
+    """M3: neither the token nor the cookie goes to the application at the root."""
+    http = connect(behind_proxy(mounted(token=TOKEN) if mount else web.admin_app(token=TOKEN), prefix))
+    url = f"https://example.com{prefix}{mount}{page}"
+    if by_link:
+        response = await http.get(f"{url}&token={TOKEN}")
+    else:
+        form = await http.get(url, headers={"Accept": "text/html"})
+        [(action, target)] = re.findall(r'action="(.*?)".*name="next".*?value="(.*?)"', form.text, re.DOTALL)
+        response = await http.post(form.url.join(action), data={"token": TOKEN, "next": target})
+    assert destination(response) == url
+    assert [each.path.startswith(prefix + mount) for each in http.cookies.jar] == [True]
+    assert "there is no system yet" in (await http.get(url)).text.lower()
+
+
+@pytest.mark.parametrize("path", ["/login", "/drain", "/api/drain"])
+async def test_refusal_behind_a_proxy_that_replaces_the_host_names_the_setting(path: str) -> None:
+    response = await connect(web.admin_app(token=TOKEN)).post(path, headers={"Origin": "http://tools.internal"})
+    assert (response.status_code, "proxy_set_header Host $http_host" in response.text) == (403, True)
+
+
+@pytest.mark.parametrize(
+    "target", ["/../a", "/%2e%2E/a", "https://example.org/", "//example.org", "/\\example.org", "/\t/example.org"]
+)
 async def test_login_leads_to_no_other_site(target: str) -> None:
     response = await connect(web.admin_app(token=TOKEN)).post("/login", data={"token": TOKEN, "next": target})
-    assert response.headers["location"] in ("/", "/%5Cexample.org", "/%09/example.org")
+    assert response.headers["location"] in ("./", "./%5Cexample.org", "./%09/example.org")
 
 
 async def test_cookie_counts_on_other_nodes_until_it_expires(monkeypatch: pytest.MonkeyPatch) -> None:

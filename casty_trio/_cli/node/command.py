@@ -31,6 +31,7 @@ from casty_trio._cli.node.workers import (
     Supervisor,
     follow_supervisor,
     options_of_worker,
+    take_control_pipe,
     worker_number,
 )
 from casty_trio._cli.option_parser import Subcommands, split_commas
@@ -146,6 +147,8 @@ def _node(options: argparse.Namespace, env: Env) -> int:
         options.stop_timeout = RELOAD_STOP_TIMEOUT if options.stop_timeout is None else options.stop_timeout
         if number is None:  # it does not import the program, so that it survives a syntax error
             return _reload(options, env)
+    is_supervised = options.workers is not None or options.reload
+    pipe = take_control_pipe() if is_supervised and number is not None else None  # already an import may start a subprocess
     programs: Programs = options.first_programs | {name: _import_program(name, options) for name in options.program if name}
     announce = set_up_logging(options.log_format)  # after the program, which may add handlers
     credentials = read_credentials(options, env)
@@ -156,10 +159,10 @@ def _node(options: argparse.Namespace, env: Env) -> int:
         programs = {"--http": partial(http.announce_link, announce), **programs}
     must_join = options.store is not None
     node: NodeProcess = NodeProcess(system, programs, env, announce, ready_file=options.ready_file, must_join=must_join)
-    if options.workers is not None or options.reload:
-        if number is None:
+    if is_supervised:
+        if pipe is None:
             return run_on("trio", lambda: Supervisor(options.worker_command, options.workers, env).run())
-        follow_supervisor(node.stop)
+        follow_supervisor(pipe, node.stop)
     if options.ready_file is not None:
         options.ready_file.unlink(missing_ok=True)  # a killed process leaves it, and the start may wait for other nodes
         TemporaryFile(dir=options.ready_file.parent).close()  # fails now if the folder is missing or read-only

@@ -1,7 +1,7 @@
 """``node --workers``: a supervisor that runs several nodes as processes, and starts one again when it has ended.
 
 Each *worker* runs the command line of the supervisor, with its number in the variable ``CASTY_WORKER``. It shuts down when
-its standard input ends. That is a pipe from the supervisor, so the workers also stop if the supervisor is killed. The
+the pipe ends that it has got as standard input, so the workers also stop if the supervisor is killed. The
 supervisor sends no SIGTERM: systemd sends one to every process, and a second one would end a worker immediately.
 
 With ``--reload``, a change of the code stops the workers, and one that has ended starts again only after a change.
@@ -68,13 +68,25 @@ def options_of_worker(options: argparse.Namespace, number: int) -> argparse.Name
     return own
 
 
-def follow_supervisor(stop: Callable[[], None]) -> None:
-    """In a worker, call ``stop`` from another thread when the supervisor closes the pipe or ends."""
+def take_control_pipe() -> int:
+    """In a worker, replace standard input by the null device, and return a new descriptor of the supervisor's pipe.
+
+    Otherwise, a subprocess would inherit the pipe, and hang when it reads its input.
+    """
+    pipe = os.dup(0)  # the copy is not inheritable
+    null = os.open(os.devnull, os.O_RDONLY)
+    os.dup2(null, 0)
+    os.close(null)
+    return pipe
+
+
+def follow_supervisor(pipe: int, stop: Callable[[], None]) -> None:
+    """In a worker, call ``stop`` from another thread when the supervisor closes ``pipe`` or ends."""
     os.environ.pop(NUMBER_VARIABLE, None)  # the processes that the program starts are no workers
 
     def wait() -> None:
         with suppress(OSError):
-            os.read(0, 1)
+            os.read(pipe, 1)
         stop()
 
     start_thread(wait, "casty_trio worker")

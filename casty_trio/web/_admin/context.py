@@ -46,5 +46,5 @@ class Admin:
 
 
 def base_path(request: HTTPConnection) -> str:
-    """The prefix under which the app is mounted, without a slash at its end. All links start with it."""
+    """The prefix under which the app is mounted, without a slash at its end. A proxy may add another one."""
     return quote(request.scope.get("root_path", "").rstrip("/"))

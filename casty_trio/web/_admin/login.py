@@ -2,6 +2,8 @@
 
 The cookie contains its expiry, signed with the token. So every node with the same token accepts it, no node keeps
 sessions, and a new token ends all of them.
+
+A proxy may serve the app below a prefix that no request reveals. So the form and the redirects use relative addresses.
 """
 
 from __future__ import annotations
@@ -12,7 +14,7 @@ from contextlib import aclosing, suppress
 from hashlib import sha256
 from html import escape
 from typing import Final
-from urllib.parse import parse_qsl, quote, urlencode
+from urllib.parse import parse_qsl, quote, unquote, urlencode
 
 from starlette.exceptions import HTTPException
 from starlette.requests import ClientDisconnect, HTTPConnection, Request
@@ -38,7 +40,10 @@ GIVEN_HINT: Final = "The nodes got this token at their start."
 
 GENERATED_HINT: Final = "The log of this server shows a link with the token."
 
-OTHER_SITE: Final = "the request comes from a page of another site: open the dashboard itself"
+OTHER_SITE: Final = (
+    "the request comes from a page of another site: open the dashboard itself. If you did, let your proxy pass on "
+    "the header Host with its port. In nginx: proxy_set_header Host $http_host;"
+)
 
 # The files of the dashboard lie behind the guard, so this page has its own style, with the same colours.
 _STYLE: Final = """
@@ -67,7 +72,7 @@ _PAGE: Final = """<!doctype html>
 <path d="M12 7.5 7.2 16h9.6z" fill="none" stroke="#fff" stroke-opacity=".55" stroke-width="1.2"/>
 <path d="M12 7.5h0M7.2 16h0m9.6 0h0" stroke="#fff" stroke-width="4.8" stroke-linecap="round"/></svg>
 <h1>Log in to the dashboard</h1>
-<form method="post" action="{base}/login">
+<form method="post" action="{root}/login">
 <input autocomplete="username" value="admin" hidden>
 <label for="token">Admin token</label>
 <input id="token" name="token" type="password" autocomplete="current-password" required autofocus>
@@ -124,28 +129,38 @@ class Login:
     def _admit(self, request: HTTPConnection, key: bytes, target: str) -> Response:
         """Return a redirect to ``target`` that sets the session cookie, signed with ``key``, the hash of the accepted token.
 
-        A target outside the app is replaced by its start page.
+        ``target`` is a path within the app. Anything else is replaced by the start page.
         """
-        base = base_path(request)
-        if not target.startswith(f"{base}/") or target.startswith("//"):  # browsers take //name for another site
-            target = f"{base}/"
+        if not target.startswith("/") or target.startswith("//") or ".." in unquote(target.partition("?")[0]):
+            target = "/"
         expiry = str(int(self._env.wall_time()) + SESSION_SECONDS)
         is_https = request.scope["scheme"] == "https" or request.headers.get("origin", "").startswith("https:")
-        response = RedirectResponse(target, 303)
+        response = RedirectResponse(_relative_root(request) + target, 303)
         value = f"{expiry}.{_sign(key, expiry)}"
-        response.set_cookie(_cookie_name(key), value, SESSION_SECONDS, path=base or "/", secure=is_https, httponly=True)
+        # Without a path, a browser limits the cookie to the folder of the address that it has requested, with all prefixes.
+        response.set_cookie(_cookie_name(key), value, SESSION_SECONDS, path=None, secure=is_https, httponly=True)
         return response
 
     def _page(self, request: HTTPConnection, target: str, error: str) -> Response:
-        base = escape(base_path(request))
-        page = _PAGE.format(style=_STYLE, base=base, target=escape(target), error=error, hint=self._hint)
+        page = _PAGE.format(style=_STYLE, root=_relative_root(request), target=escape(target), error=error, hint=self._hint)
         return HTMLResponse(page, 401, {**CHALLENGE, "Content-Security-Policy": _POLICY})
 
 
+def _own_path(request: HTTPConnection) -> str:
+    """The path of a request within the app."""
+    path, base = quote(request.scope["path"]), base_path(request)
+    return path.removeprefix(base) if path.startswith(f"{base}/") else path  # some servers have removed it already
+
+
+def _relative_root(request: HTTPConnection) -> str:
+    """The address of the app relative to that of a request, without a slash at its end."""
+    return "/".join([".."] * (_own_path(request).count("/") - 1)) or "."
+
+
 def _own_address(request: HTTPConnection) -> str:
-    """The path and the query of a request, without a token."""
+    """The path within the app and the query of a request, without a token."""
     query = urlencode([(name, value) for name, value in request.query_params.multi_items() if name != "token"])
-    return quote(request.scope["path"]) + (f"?{query}" if query else "")
+    return _own_path(request) + (f"?{query}" if query else "")
 
 
 def _url_of_socket(request: HTTPConnection) -> str:
