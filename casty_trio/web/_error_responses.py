@@ -1,6 +1,6 @@
 """The response for each error of a call.
 
-The status tells an HTTP client what it may do next. The text of an error with a status from 500 on may name nodes and
+The status tells whether that call has taken effect. The text of an error with a status from 500 on may name nodes and
 contain data of the program, so it goes to the log, and not to the client.
 """
 
@@ -64,11 +64,12 @@ STATUSES: Final[dict[type[Exception], int]] = {
     NotEnoughNodesError: 504,
 }
 
+# A route may make several calls. The error reveals nothing about the effects of the other ones.
 _SERVER_ERRORS: Final = {
     500: ("InternalError", "The request has failed."),
-    502: ("ResultLost", "The request has taken effect, but its result cannot be delivered."),
-    503: ("Unavailable", "Nothing has happened. Try again."),
-    504: ("OutcomeUnknown", "The request may have taken effect. Try again only with the same idempotency key."),
+    502: ("ResultLost", "A call of this request has taken effect, but its result cannot be delivered."),
+    503: ("Unavailable", "A call of this request has had no effect. Other calls may have taken effect."),
+    504: ("OutcomeUnknown", "A call of this request may have taken effect. Try again only with the same idempotency key."),
 }
 
 RETRY_AFTER: Final = 1

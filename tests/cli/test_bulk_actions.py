@@ -84,11 +84,11 @@ async def post(system: TestSystem, path: str, parameters: dict[str, Any]) -> Non
 
 
 async def dashboard(system: TestSystem, action: WorkflowAction, filters: dict[str, Any]) -> None:
-    await post(system, f"{action}-all", {**filters, "as_of": (await system.inspector.workflows()).as_of})
+    await post(system, f"{action}-all", {**(filters or {"all": True}), "as_of": (await system.inspector.workflows()).as_of})
 
 
 async def json_api(system: TestSystem, action: WorkflowAction, filters: dict[str, Any]) -> None:
-    await post(system, f"api/{action}-all", filters)
+    await post(system, f"api/{action}-all", filters or {"all": True})
 
 
 async def statuses(system: TestSystem) -> set[tuple[str, str]]:

@@ -135,6 +135,12 @@ async def test_status_tells_whether_a_call_has_taken_effect() -> None:
             assert ("10.0.0.1" in response.text) == (status < 500), name
 
 
+@pytest.mark.parametrize("kind", [errors.ReplyNotSentError, errors.SystemClosedError, errors.AskTimeoutError])
+async def test_response_speaks_only_of_the_failed_call(kind: type[Exception]) -> None:
+    response = await response_to(raising(kind("after the route has started a job")))
+    assert response.json()["detail"].startswith("A call of this request")
+
+
 async def test_failed_step_has_status_500_without_details() -> None:
     response = await response_to(raising(errors.StepFailedError("Checkout.charge", 5, "the password is 1234")))
     assert (response.status_code, response.json()) == (500, {"error": "InternalError", "detail": "The request has failed."})

@@ -83,7 +83,7 @@ def admin_app(
 async def _explain(request: Request, error: Exception) -> Response:
     """Turn an error of the inspector into a response. Only authorised requests get here, so it may show details."""
     status = 400 if isinstance(error, SettingsError) else 409 if isinstance(error, RequestRefusedError) else 503
-    return PlainTextResponse(str(error), status)
+    return PlainTextResponse(". ".join([str(error), *getattr(error, "__notes__", ())]), status)
 
 
 def _guarded_routes(admin: Admin) -> list[BaseRoute]:

@@ -17,6 +17,7 @@ from starlette.responses import Response
 from starlette.routing import BaseRoute, Route
 
 from casty_trio._node.monitoring.inspector import Inspector
+from casty_trio.web._admin.arguments import parameters_hint, read_arguments, require_filter
 from casty_trio.web._admin.context import Admin
 from casty_trio.web._json_values import to_json
 
@@ -34,9 +35,10 @@ QUERIES: Final = (
     "queues",
     "schedules",
 )
+_BULK_ACTIONS: Final = ("retry_all", "resume_all", "cancel_all")
 ACTIONS: Final = (
     *("retry", "discard", "drain", "down"),
-    *("retry_workflow", "resume", "cancel", "retry_all", "resume_all", "cancel_all"),
+    *("retry_workflow", "resume", "cancel", *_BULK_ACTIONS),
     *("pause_queue", "resume_queue", "set_queue_limits", "reset_queue_limits", "delete_queue"),
     *("pause_schedule", "resume_schedule", "trigger_schedule", "delete_schedule"),
 )
@@ -50,29 +52,31 @@ def api_routes(admin: Admin) -> list[BaseRoute]:
 
 
 def _endpoint(admin: Admin, name: str) -> Callable[[Request], Awaitable[Response]]:
-    arguments_class = _arguments_class(getattr(Inspector, name))
+    arguments_class = _arguments_class(getattr(Inspector, name), is_bulk=name in _BULK_ACTIONS)
+    names = arguments_class.__struct_fields__
 
     async def endpoint(request: Request) -> Response:
         try:
-            arguments = msgspec.convert(dict(request.query_params), arguments_class, strict=False)
+            arguments = msgspec.convert(await read_arguments(request, names), arguments_class, strict=False)
         except msgspec.ValidationError as error:
-            names = ", ".join(arguments_class.__struct_fields__) or "none"
-            raise HTTPException(400, f"{error}; the query parameters of this route are: {names}") from error
+            raise HTTPException(400, f"{error}; {parameters_hint(names)}") from error
         given = {key: value for key, value in msgspec.structs.asdict(arguments).items() if value is not msgspec.UNSET}
+        if name in _BULK_ACTIONS:
+            require_filter(given, means_all=given.pop("all"))
         result = await getattr(admin.system(request).inspector, name)(**given)
         return Response(status_code=204) if result is None else Response(to_json(result), media_type="application/json")
 
     return endpoint
 
 
-def _arguments_class(method: Callable[..., object]) -> type[msgspec.Struct]:
-    """A struct with a field for each parameter of a method."""
+def _arguments_class(method: Callable[..., object], *, is_bulk: bool) -> type[msgspec.Struct]:
+    """A struct with a field for each parameter of a method, and the field ``all`` for a bulk action."""
     hints = get_type_hints(method)
-    fields: list[Any] = []
+    fields: list[Any] = [("all", bool, False)] if is_bulk else []
     for name, each in signature(method).parameters.items():
         if each.kind is each.VAR_KEYWORD:
             [keywords] = get_args(hints[name])  # the `TypedDict` in `Unpack`
             fields += [(keyword, hint, msgspec.UNSET) for keyword, hint in get_type_hints(keywords).items()]
         elif name != "self":
             fields.append((name, hints[name], msgspec.NODEFAULT if each.default is each.empty else each.default))
-    return msgspec.defstruct("Arguments", fields, kw_only=True, forbid_unknown_fields=True)
+    return msgspec.defstruct("Arguments", fields, kw_only=True)

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import hmac
 from base64 import b64encode
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from hashlib import sha256
 from html import escape
 from typing import Final
@@ -114,7 +114,7 @@ class Login:
         """Check the token in the posted login form. Sets the cookie and redirects, or shows the form again."""
         if is_from_other_site(request):
             raise HTTPException(403, OTHER_SITE)
-        form = await read_form(request)
+        form = dict(await read_form(request))
         key = _matching(self._keys(request), form.get("token", ""))
         target = form.get("next", "")
         return self._page(request, target, "This is not the token.") if key is None else self._admit(request, key, target)
@@ -194,13 +194,15 @@ def _digest(token: str) -> bytes:
     return sha256(token.strip().encode()).digest()
 
 
-async def read_form(request: Request) -> dict[str, str]:
+async def read_form(request: Request) -> list[tuple[str, str]]:
     """The fields of a small form that was posted."""
     body = b""
-    with suppress(ClientDisconnect):  # otherwise, anybody could fill the log with tracebacks
+    try:
         async with aclosing(request.stream()) as chunks:
             async for chunk in chunks:
                 body += chunk
                 if len(body) > MAX_FORM:
                     raise HTTPException(413, "the form is too large")
-    return dict(parse_qsl(body.decode("latin-1"), keep_blank_values=True))
+    except ClientDisconnect:  # otherwise, anybody could fill the log with tracebacks
+        raise HTTPException(400, "the form is incomplete: send it again") from None
+    return parse_qsl(body.decode("latin-1"), keep_blank_values=True)

@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from typing import Any, Final, TypeAlias
+from typing import Any, TypeAlias
 from urllib.parse import unquote, urlencode
 
 import anyio
@@ -15,15 +15,14 @@ from casty_trio._node.monitoring.inspector import Inspector
 from casty_trio._node.monitoring.inspector_results import Top
 from casty_trio._node.monitoring.metrics.reports import is_internal_type
 from casty_trio._node.monitoring.problem_detection import find_problems, problem_of_queue, queues_of
-from casty_trio._node.monitoring.workflow_filters import WorkflowFilters, parse_filters
+from casty_trio._node.monitoring.workflow_filters import parse_filters
 from casty_trio._workflows.handles.bulk_actions import refuse_empty_filters
 from casty_trio.errors import CastyError
+from casty_trio.web._admin.arguments import FILTERS, require_filter
 from casty_trio.web._dashboard.summaries import branches_of, methods_of, spans_of, steps_of, types_of
 from casty_trio.web._dashboard.template_filters import link
 
 Variables: TypeAlias = dict[str, Any]
-
-FILTERS: Final = ("type", *WorkflowFilters.__annotations__)
 
 
 @dataclass(frozen=True)
@@ -44,6 +43,12 @@ class Visit:
             return int(self.text(name))
         except ValueError:
             raise HTTPException(400, f"the parameter {name} must be a number") from None
+
+    def flag(self, name: str) -> bool:
+        value = self.query.get(name, "false")
+        if value not in ("true", "false"):
+            raise HTTPException(400, f"the parameter {name} must be true or false")
+        return value == "true"
 
     @property
     def filters(self) -> dict[str, str]:
@@ -221,12 +226,12 @@ async def retry_workflow(visit: Visit) -> str:
 
 
 async def resume(visit: Visit) -> str:
-    await visit.inspector.resume(visit.text("type"), visit.text("id"), force=visit.query.get("force") == "true")
+    await visit.inspector.resume(visit.text("type"), visit.text("id"), force=visit.flag("force"))
     return _list_or_workflow(visit)
 
 
 async def cancel(visit: Visit) -> str:
-    await visit.inspector.cancel(visit.text("type"), visit.text("id"), force=visit.query.get("force") == "true")
+    await visit.inspector.cancel(visit.text("type"), visit.text("id"), force=visit.flag("force"))
     return _list_or_workflow(visit)
 
 
@@ -241,7 +246,7 @@ async def retry_all(visit: Visit) -> str:
 
 
 async def resume_all(visit: Visit) -> str:
-    return await _act_on_all(visit, partial(visit.inspector.resume_all, force=visit.query.get("force") == "true"))
+    return await _act_on_all(visit, partial(visit.inspector.resume_all, force=visit.flag("force")))
 
 
 async def cancel_all(visit: Visit) -> str:
@@ -253,6 +258,7 @@ async def _act_on_all(visit: Visit, action: Callable[..., Awaitable[int]]) -> st
         as_of = float(visit.text("as_of")) if "as_of" in visit.query else None
     except ValueError:
         raise HTTPException(400, "the parameter as_of must be a number") from None
+    require_filter(visit.query, means_all=visit.flag("all"))
     refuse_empty_filters({name: visit.query.get(name) for name in FILTERS})
     changed = await action(visit.query.get("type", UNSET), as_of=as_of, **parse_filters(visit.query))
     return link("workflows", **visit.filters, changed=changed)

@@ -1,6 +1,6 @@
 """Connects the pages of the dashboard with their addresses and templates."""
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from functools import cache, partial
 from importlib.resources import files
 from typing import Any, Final, cast
@@ -16,8 +16,8 @@ from casty_trio._node.monitoring import formatting, problem_detection, stored_wo
 from casty_trio._node.system import ClusteredActorSystem
 from casty_trio._workflows.handles import bulk_actions
 from casty_trio.errors import CastyError, RequestRefusedError, SettingsError
+from casty_trio.web._admin.arguments import FILTERS, read_arguments
 from casty_trio.web._admin.context import Admin
-from casty_trio.web._admin.login import read_form
 from casty_trio.web._dashboard import charts, pages, summaries, template_filters
 
 _PAGES: Final = {
@@ -32,14 +32,26 @@ _PAGES: Final = {
     "/messages": ("messages.html", pages.messages),
     "/store": ("store.html", pages.store),
 }
-_ACTIONS: Final = {
-    f"/{each.__name__.replace('_', '-')}": each
-    for each in (
-        *(pages.retry, pages.discard, pages.drain, pages.down),
-        *(pages.retry_workflow, pages.resume, pages.cancel, pages.retry_all, pages.resume_all, pages.cancel_all),
-        *(pages.pause_queue, pages.resume_queue, pages.set_queue_limits, pages.reset_queue_limits),
-        *(pages.pause_schedule, pages.resume_schedule, pages.trigger_schedule, pages.delete_schedule),
-    )
+# Each action, and the parameters that it applies. "list", and "prefix" and "after" of a schedule, select the next page.
+_ACTIONS: Final[dict[Callable[[pages.Visit], Awaitable[str]], tuple[str, ...]]] = {
+    pages.retry: ("number",),
+    pages.discard: ("number",),
+    pages.drain: ("node",),
+    pages.down: ("node",),
+    pages.retry_workflow: ("type", "id", "list"),
+    pages.resume: ("type", "id", "force", "list"),
+    pages.cancel: ("type", "id", "force", "list"),
+    pages.retry_all: (*FILTERS, "all", "as_of"),
+    pages.resume_all: (*FILTERS, "all", "as_of", "force"),
+    pages.cancel_all: (*FILTERS, "all", "as_of"),
+    pages.pause_queue: ("name",),
+    pages.resume_queue: ("name",),
+    pages.set_queue_limits: ("name", "limit", "limit_per_key"),
+    pages.reset_queue_limits: ("name",),
+    pages.pause_schedule: ("name", "prefix", "after"),
+    pages.resume_schedule: ("name", "prefix", "after"),
+    pages.trigger_schedule: ("name", "prefix", "after"),
+    pages.delete_schedule: ("name", "prefix", "after"),
 }
 _FILES: Final = {"dashboard.css": "text/css", "dashboard.js": "text/javascript", "logo.svg": "image/svg+xml"}
 
@@ -49,7 +61,10 @@ def dashboard_routes(admin: Admin) -> list[BaseRoute]:
     dashboard = _Dashboard(admin)
     return [
         *(Route(path, partial(dashboard.show, template, page)) for path, (template, page) in _PAGES.items()),
-        *(Route(path, partial(dashboard.redirect, action), methods=["POST"]) for path, action in _ACTIONS.items()),
+        *(
+            Route(f"/{action.__name__.replace('_', '-')}", partial(dashboard.redirect, action), methods=["POST"])
+            for action in _ACTIONS
+        ),
         Route("/search", partial(dashboard.redirect, pages.search)),
         Route("/workflows-of-period", partial(dashboard.redirect, pages.workflows_of_period)),
         *(_file_route(name, media_type) for name, media_type in _FILES.items()),
@@ -122,21 +137,22 @@ class _Dashboard:
         self, template: str, page: Callable[[pages.Visit], Awaitable[pages.Variables]], request: Request
     ) -> Response:
         try:
-            variables = await page(await self._visit(request))
+            variables = await page(self._visit(request, request.query_params))
             return self._render(request, variables.get("template", template), variables)
         except (CastyError, HTTPException) as error:
             return self._explain(request, error)
 
     async def redirect(self, action: Callable[[pages.Visit], Awaitable[str]], request: Request) -> Response:
         try:
-            return RedirectResponse(await action(await self._visit(request)), 303)
+            arguments: Mapping[str, str] = request.query_params
+            if request.method == "POST":
+                arguments = await read_arguments(request, _ACTIONS[action], accepts_form=True)
+            return RedirectResponse(await action(self._visit(request, arguments)), 303)
         except (CastyError, HTTPException) as error:
             return self._explain(request, error)
 
-    async def _visit(self, request: Request) -> pages.Visit:
-        """Collect the inspector and the parameters of a request: its query string, and the fields of a posted form."""
-        form = await read_form(request) if request.method == "POST" else {}
-        return pages.Visit(self._admin.system(request).inspector, {**form, **request.query_params}, self._env.wall_time())
+    def _visit(self, request: Request, arguments: Mapping[str, str]) -> pages.Visit:
+        return pages.Visit(self._admin.system(request).inspector, arguments, self._env.wall_time())
 
     def _explain(self, request: Request, error: CastyError | HTTPException) -> Response:
         if isinstance(error, HTTPException):
