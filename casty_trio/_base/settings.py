@@ -141,6 +141,10 @@ class LinkSettings(SettingsSection):
 class AccessSettings(SettingsSection):
     """Incoming connections of a node: how many it accepts, and what each client may use.
 
+    ``client_inspect`` and ``client_operate`` guard only the `Inspector`. Without them, a client may still read all states,
+    control jobs, and change queues and schedules. After a key was stolen, replace the authority or the secret, and then
+    restart the nodes one after the other: open connections keep their rights.
+
     Attributes:
         max_unauthenticated: maximum number of connections in their handshake. A further one replaces a random one.
             They never get more than a quarter of the files that the process may open (``ulimit -n``).
@@ -152,7 +156,7 @@ class AccessSettings(SettingsSection):
         client_rate: bytes per second that one client may send, 65 536 or more. A burst of one second is allowed; then the
             client has to wait.
         client_data: whether clients may ``"change"`` shared values, only ``"read"`` them, or do nothing (``"none"``).
-        client_inspect: which clients may use the queries of their `Inspector`, and so see all ids, states and messages:
+        client_inspect: which clients may use the queries of their `Inspector`, such as those for actors and dead letters:
             none (False), all (True), or those whose certificates have one of these names.
         client_operate: which clients may also use its actions, such as draining a node.
     """

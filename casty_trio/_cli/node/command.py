@@ -86,8 +86,8 @@ def add_node_command(commands: Subcommands) -> None:
     insecure = "accept connections from other machines without authentication"
     parser.add_argument("--insecure", action="store_true", help=insecure)
     for option, may in (
-        ("--client-inspect", "use 'top', 'inspect' and 'workflows'"),
-        ("--client-operate", "also 'resume', 'cancel', 'drain' and 'down'"),
+        ("--client-inspect", "use the inspector's queries, as 'top', 'inspect' and 'workflows' do"),
+        ("--client-operate", "also use its actions, as 'resume', 'cancel', 'drain' and 'down' do"),
     ):
         text = f"let clients {may}: all, or only that with this name in its certificate; may be repeated"
         parser.add_argument(option, nargs="?", const="true", action="append", default=[], metavar="NAME", help=text)

@@ -47,6 +47,7 @@ class Inspector:
 
     A client needs ``AccessSettings(client_inspect=...)`` on the nodes. For the methods that change something, such as
     `retry`, `pause_queue` and `drain`, it needs ``client_operate``. The node logs each of these calls.
+    These permissions guard only the inspector: each client may use ``find``, ``queues``, ``schedules`` and handles.
 
     All methods raise:
 
