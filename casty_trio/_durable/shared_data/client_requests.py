@@ -16,6 +16,7 @@ from casty_trio._base.refs.ref import ActorRef
 from casty_trio._cluster.remote.connection import PeerConnection, RemoteReplyRef, RequestTask
 from casty_trio._durable.shared_data.crdt_replica import Replica
 from casty_trio._wire.serialization import refs
+from casty_trio._wire.serialization.client_values import check_no_carrier
 from casty_trio._wire.serialization.stored.state_codec import StateCodec
 from casty_trio._wire.transport import messages
 from casty_trio.errors import DecodeError, RequestRefusedError, SystemClosedError
@@ -123,6 +124,7 @@ class ClientRequests:
             return
         limit = self._codec.codec.memory_limit  # `decode` applies none, because it is made for stored values
         may_be_too_large = limit.check_body("the item", change.payload)
+        check_no_carrier(change.payload, limit)
         try:
             item = self._codec.decode(change.payload)
         except DecodeError as error:

@@ -58,7 +58,7 @@ class EncodedMessage:
         self.parts: list[bytes] = []
         self.refs: list[ActorRef[Any]] = []
         part_start = 0
-        for start, code, payload, end in _extensions(body):
+        for start, code, payload, end in find_extensions(body):
             self.parts.append(body[part_start:start])
             self.refs.append(read_ref(code, memoryview(body)[payload:end]))
             part_start = end
@@ -95,7 +95,7 @@ def decode_for_logs(message: object) -> Any:
     return message
 
 
-def _extensions(body: bytes) -> list[tuple[int, int, int, int]]:
+def find_extensions(body: bytes) -> list[tuple[int, int, int, int]]:
     """Find the refs in an encoded body. Returns (start, extension code, start of the payload, end) for each one."""
     found: list[tuple[int, int, int, int]] = []
     position = 0

@@ -17,6 +17,7 @@ from casty_trio._durable.engine.store_calls import StoreCalls
 from casty_trio._durable.entities.gateway import EntityGateway
 from casty_trio._stores.runs.records import QueueChange, QueueLimits, RunCommand, RunQuery
 from casty_trio._stores.state_store import is_storable
+from casty_trio._wire.serialization.client_values import check_client_value
 from casty_trio._wire.serialization.memory_limit import MemoryLimit
 from casty_trio._wire.serialization.protocol_messages import StrictDecoder, strict_decoder
 from casty_trio._wire.transport import messages
@@ -166,6 +167,7 @@ def _check_command(command: RunCommand, limit: MemoryLimit) -> None:
     elif command.action != "send":
         decode_record(Order, command.body)
     limit.check_body("the value", check_size(value))  # workers apply no limit to stored values
+    check_client_value(value, limit)
 
 
 def _check_strings(strings: Iterable[str]) -> None:

@@ -1,0 +1,65 @@
+"""Checks the encoded values inside the messages of clients (K7). `RefResolver` sees only the refs outside them."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import msgspec
+from msgspec import Raw
+from msgspec.msgpack import Decoder
+
+from casty_trio._durable.entities.messages import Call
+from casty_trio._durable.entities.serving.json_calls import ReplyToJson
+from casty_trio._wire.serialization.client_values import CARRIERS, check_client_value, check_no_carrier
+from casty_trio._wire.serialization.codec import KEYED, TRACED
+from casty_trio._wire.serialization.memory_limit import MemoryLimit
+from casty_trio._wire.serialization.protocol_messages import MALFORMED
+from casty_trio._wire.serialization.types.type_names import wire_name
+from casty_trio._wire.transport.messages import EntityFrame
+from casty_trio._workflows.schedules.records import SCHEDULE_TYPE
+from casty_trio.errors import DecodeError
+
+
+class _Call(msgspec.Struct):
+    """The checked fields of a `Call`. With ``workflow``, a client could direct the reply to any workflow."""
+
+    arguments: dict[str, bytes]
+    workflow: None = None
+
+
+class _Definition(msgspec.Struct):
+    """The checked field of a schedule's `Definition`."""
+
+    argument: bytes = b""
+
+
+_CALL: Final = wire_name(Call)
+_REPLY_TO_JSON: Final = wire_name(ReplyToJson)
+
+_decode_call: Final = Decoder(_Call).decode
+_decode_definition: Final = Decoder(_Definition).decode
+_decode_envelope: Final = Decoder(tuple[Raw, Raw]).decode
+
+
+def check_client_message(frame: Any, limit: MemoryLimit) -> None:
+    """Raise a `DecodeError` if the message in a client's frame could bring an unchecked ref to the program."""
+    name = frame.name
+    body = frame.body
+    try:
+        if name != _CALL:
+            for prefix in (KEYED, TRACED):
+                if name.startswith(prefix):
+                    name = name.removeprefix(prefix)
+                    body = _decode_envelope(body)[1]
+        if name == _CALL and type(frame) is EntityFrame:
+            arguments = _decode_call(body).arguments
+            for value in arguments.values():
+                check_client_value(value, limit)
+            if frame.shard_type == SCHEDULE_TYPE and "definition" in arguments:
+                check_client_value(_decode_definition(arguments["definition"]).argument, limit)
+        elif name in CARRIERS:
+            raise DecodeError(f"a client cannot send a {name} to this receiver")
+        elif name != _REPLY_TO_JSON:  # it returns the reply of a node, whose refs only become strings
+            check_no_carrier(bytes(body), limit)
+    except MALFORMED as error:
+        raise DecodeError(f"a client cannot send this message: {error}") from error
