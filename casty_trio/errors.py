@@ -341,7 +341,7 @@ class AskTimeoutError(AskError, TimeoutError):
 
 
 class NotConnectedError(AskTimeoutError):
-    """The client had no connection within the timeout, so the message was not sent. It is safe to ask again."""
+    """The client had no connection with room within the timeout, so the message was not sent. It is safe to ask again."""
 
     waited_for: WaitedFor | None = "connection"
 

@@ -103,6 +103,7 @@ class LinkSettings(SettingsSection):
             value of both ends applies. It also sets `max_decoded`.
         queue: maximum number of bytes that wait to be written, ``max_message`` or more. If the queue is full, `tell` creates
             dead letters and `send` waits. Replies may use four times as much, because ``reply_to.tell(...)`` cannot wait.
+            The asks of a client wait for room within their timeout.
         handshake_timeout: time from dialling or accepting a connection until its handshake must be complete.
         close_timeout: time in which a closing connection may write its queue.
         keep_alive: time without any data from the other end after which a ping is sent, and the time between pings.
@@ -399,8 +400,8 @@ class ClientSettings(SettingsSection):
     Attributes:
         establishing: time in which a connected node must send the services and the state of the cluster. If it does not,
             the client tries the next one.
-        buffer: maximum number of messages that wait for a contact, 0 to 10 000. For each further one, `tell` and `ask` drop
-            the oldest, and `send` waits.
+        buffer: maximum number of messages that wait for a contact, 0 to 10 000. For each further one, `tell` drops the
+            oldest, and `send` waits. Asks do not count: they wait until their timeout, or fail immediately with 0.
         reconnect_timeout: time without a contact after which the client's block ends with `ReconnectTimeoutError`;
             ``math.inf`` for never.
         mailbox: maximum number of messages that wait for an actor of `ClusterClient.spawn` without a `Mailbox`; ``math.inf``

@@ -37,6 +37,9 @@ class AskStream(Protocol):
     @property
     def link(self) -> Link | None: ...
 
+    @property
+    def has_backlog(self) -> bool: ...
+
     def cancel(self, ask: int) -> None: ...
 
     def is_waiting(self, ask: int) -> bool: ...
@@ -91,7 +94,9 @@ class ClientAsk(msgspec.Struct, eq=False):
         stream = self.stream
         if stream is None or stream.link is None or stream.is_waiting(self.number):
             again = " again" if self.repeated else ""
-            return Delay(None, "connection", f"the message was not sent{again}, because the client had no connection")
+            is_full = stream is not None and stream.has_backlog
+            reason = "the connection was full (see LinkSettings.queue)" if is_full else "the client had no connection"
+            return Delay(None, "connection", f"the message was not sent{again}, because {reason}")
         return getattr(slot, "reported", None) or silent_node(stream.link.peer_name)
 
     def ask_ended(self, slot: ReplySlot) -> None:
@@ -134,7 +139,7 @@ class ClientAsks:
             target.submit(message, ask)
         except BaseException as error:
             ask.forget()
-            if isinstance(error, LinkClosedError | LinkFullError):
+            if isinstance(error, LinkClosedError):
                 raise ask_error(error, f"{target!r} cannot be asked now: ") from error
             raise
 

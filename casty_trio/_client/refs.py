@@ -177,7 +177,6 @@ class ClusterRef(AskableRef[M]):
         """Encode the message of an ask, and queue it on its connection. Each retry of the ask calls this again.
 
         Raises:
-            LinkFullError: the queue of the connection is full.
             LinkClosedError: the client leaves its block.
             EncodeError: the message cannot be encoded.
         """
@@ -187,9 +186,7 @@ class ClusterRef(AskableRef[M]):
         if ask.repeated:
             body = messages.with_fields(kind, body, repeated=True)
         ask.stream = stream = self.route(message, ask)  # before `write`, which may drop the message
-        if isinstance(message, messages.ShardQuery) and stream.buffered > self.runtime.settings.client.buffer // 10:
-            raise LinkFullError("too many messages wait for a connection")  # queries must not push out other messages
-        stream.write(kind, body)
+        stream.write(kind, body, ask.number)
 
     def deliver(self, message: M, slot: ReplySlot | None) -> None:
         runtime = self.runtime
@@ -303,9 +300,7 @@ class ClientEntityRef(ClusterRef[M]):
         contact = self.refs.router.contact
         stream = self.route(query, None)
         if stream is contact and contact.connected is None:
-            return 1  # the buffer limits the messages, and a query could push one of them out
-        if stream.link is not None:
-            await stream.link.wait_for_room(FrameKind.ENTITY, b"")  # an ask does not wait for its turn
+            return 1  # the buffer limits the messages
         credit: int = await self.runtime.actors.ask(self, lambda _: query, inf, watch=False)
         return credit
 
@@ -447,7 +442,7 @@ class ClientData(DataAccess):
         while True:
             self._runtime.check_open()
             async with self._runtime.events.events(Connected) as contacts:
-                await anext(contacts, None)  # wait for a contact: a buffered request could push out messages of the program
+                await anext(contacts, None)  # wait for a contact
             request = messages.FollowValue(name.key, name.field, copy.position)
             try:
                 reply = await self._ask(request, messages.FOLLOW_TIME + MARGIN)

@@ -102,7 +102,6 @@ class ClientRuns:
 
     async def _wait_for_contact(self, request: RunRequest, deadline: float) -> RunReply | None:
         """Return None when there is a contact, unless the store has the reply before."""
-        # The request is not buffered, because it could push out messages of the program.
         with anyio.CancelScope(deadline=deadline) as scope, suppress(_AskContactError):
             self._waiting_for_contact[scope] = None
             try:

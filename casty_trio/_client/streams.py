@@ -8,6 +8,9 @@ Without a contact, the client buffers new and unsent messages. If the buffer is 
 `send` waits. While a direct connection is being opened, its messages wait for it. If it fails or ends, its unsent messages
 go through the contact.
 
+An ask that finds its connection full waits in the same buffer, until its timeout. Later messages queue up behind it, and a
+task writes this backlog in order. Asks do not count towards the limits of the buffer, because each has a caller that waits.
+
 A connection ends when the node closes it, when the network reports an error, or when nothing has come from the node for
 `LinkSettings.dead_after` seconds; see `Link.run`. Asks that were written fail with `OutcomeUnknownError`, because the node
 may have handled them. Only asks of durable entities are sent again (`ClientAsks.repeat`), because these entities recognize a
@@ -105,30 +108,113 @@ class Stream(ABC):
         self._active_link: Link | None = None  # `link`, while new messages may use it
         self._runtime = runtime
         self._asks = runtime.asks
-        self._buffer = MessageBuffer(limits.queue, max_size=limits.max_message)
+        self._buffer = MessageBuffer(limits.queue, max_size=limits.max_message, limits_asks=False)
+        self._full_link: Link | None = None  # the connection on which the buffered messages wait for room
+        self._changed = anyio.Event()  # set and replaced when the backlog shrinks, or a contact is found or lost
+
+    @property
+    def has_backlog(self) -> bool:
+        """Whether there is a connection, and the buffered messages wait for room on it."""
+        return self._active_link is not None and self._active_link is self._full_link
 
     @property
     def buffered(self) -> int:
         """The number of messages that wait for the connection."""
         return len(self._buffer)
 
-    def write(self, kind: int, body: bytes) -> None:
-        """Queue a message, or buffer it until there is a connection.
+    def write(self, kind: int, body: bytes, ask: int = 0) -> None:
+        """Queue a message, or buffer it until there is a connection. With the number of its ``ask``, it may wait for room.
 
         Raises:
-            LinkFullError: there is no room.
+            LinkFullError: there is no room for a tell.
             LinkClosedError: the client leaves its block.
             MessageTooLargeError: the message exceeds the limit of the node.
         """
-        if self._active_link is not None:
+        link = self._active_link
+        if link is not None and link is not self._full_link:
             try:
-                self._active_link.write(kind, body)
+                link.write(kind, body)
             except LinkClosedError:
                 pass  # it has just ended
+            except LinkFullError:
+                if not ask:
+                    raise
+                self._start_backlog(link)
             else:
                 return
         self._buffer.check(body)
-        self._buffer_or_reroute(buffered_message(kind, body))
+        message = buffered_message(kind, body)
+        if link is None or not self.has_backlog:
+            self._buffer_or_reroute(message)
+        elif self._buffer.fits(message):
+            self._buffer.add(message)
+        else:
+            raise LinkFullError(f"the connection to {link.peer_name} is full (see LinkSettings.queue)")
+
+    def _start_backlog(self, link: Link) -> None:
+        self._runtime.start_soon(partial(self._write_backlog, link), f"backlog for {link.peer_name}")
+        self._full_link = link
+
+    async def _write_backlog(self, link: Link) -> None:
+        """Write the buffered messages whenever ``link`` has room, until none is left or the link is out of use."""
+        with suppress(LinkClosedError):  # the rest waits for the next connection
+            while self._buffer and link is self._active_link:
+                with suppress(MessageTooLargeError):  # `_write_buffered` drops it
+                    await link.wait_for_room(self._buffer.first.kind, self._buffer.first.body)
+                if link is self._active_link:
+                    self._write_buffered(link)
+                    self._wake_senders()
+        if self._full_link is link:
+            self._full_link = None
+        self._wake_senders()
+
+    def _write_buffered(self, link: Link) -> None:
+        """Move messages from the buffer to ``link``, in order, as long as it takes them."""
+        while self._buffer:
+            message = self._buffer.first
+            ask = self._asks.open.get(message.ask)
+            if ask is not None and ask.repeated and self._asks.is_old(ask):  # the client's machine was suspended
+                self._buffer.remove_first()
+                self._asks.end_old(ask)
+                continue
+            try:
+                link.write(message.kind, self._update_num_shards(message.kind, message.body))
+            except (LinkClosedError, LinkFullError):
+                return
+            except MessageTooLargeError as error:
+                self._buffer.remove_first()
+                self._runtime.drop_unsent(ask, error)
+            else:
+                self._buffer.remove_first()
+            finally:
+                link.end_turn()
+
+    def _end_backlog(self, needs_link: Callable[[BufferedMessage], bool]) -> None:
+        """Queue the messages of the backlog that no other connection will carry, beyond the limit of the ending one."""
+        if self.link is None or not self.has_backlog:
+            return
+        self._full_link = None
+        for message in self._buffer.take():
+            if needs_link(message):
+                with suppress(LinkClosedError, MessageTooLargeError):  # it stays buffered, so its loss is reported
+                    self.link.write_always(message.kind, message.body)
+                    continue
+            self._buffer.add(message)
+
+    async def _send_behind_backlog(self, kind: int, body: bytes) -> bool:
+        """Add a message to the backlog, or wait for a change. Returns False if the caller has to try again."""
+        await checkpoint()
+        if self.has_backlog:
+            with suppress(LinkFullError):
+                self.write(kind, body)
+                return True
+            await self._changed.wait()
+        return False
+
+    def _wake_senders(self) -> None:
+        """Let the callers of `send` that wait for room try again."""
+        self._changed.set()
+        self._changed = anyio.Event()
 
     @abstractmethod
     async def send(self, kind: int, body: bytes) -> None:
@@ -142,7 +228,7 @@ class Stream(ABC):
         """
 
     def is_waiting(self, ask: int) -> bool:
-        """Whether the message of an ask waits for a connection."""
+        """Whether the message of an ask waits for a connection, or for room on it."""
         return self._buffer.has_ask(ask)
 
     def cancel(self, ask: int) -> None:
@@ -166,8 +252,9 @@ class Stream(ABC):
         carries the messages for plain actors, which exist only on that node.
         """
         if self._active_link is not None:
-            with suppress(LinkClosedError, LinkFullError):
-                self._active_link.write(FrameKind.LEAVING, b"")
+            self._end_backlog(lambda message: message.kind == FrameKind.ACTOR)
+            with suppress(LinkClosedError):
+                self._active_link.write_always(FrameKind.LEAVING, b"")
             self._active_link = None
             self._redirect_later()
 
@@ -179,7 +266,7 @@ class Stream(ABC):
         """
 
     def take_over(self, message: BufferedMessage) -> None:
-        """Send a message from the buffer of this or another stream, or buffer it here. If that fails, it is dropped."""
+        """Send a message from the buffer of another stream, or buffer it here. If that fails, it is dropped."""
         ask = self._asks.open.get(message.ask)
         if ask is not None:
             if ask.repeated and self._asks.is_old(ask):  # the client's machine was suspended
@@ -187,7 +274,7 @@ class Stream(ABC):
                 return
             ask.stream = self
         try:
-            self.write(message.kind, self._update_num_shards(message.kind, message.body))
+            self.write(message.kind, self._update_num_shards(message.kind, message.body), message.ask)
         except (LinkClosedError, LinkFullError, MessageTooLargeError) as error:
             self._runtime.drop_unsent(ask, error)
 
@@ -205,8 +292,12 @@ class Stream(ABC):
         if self._buffer:
             self.flushed_at = anyio.current_time()
         self._active_link = link
-        for message in self._buffer.take():
-            self.take_over(message)
+        self._full_link = link  # a message that is sent meanwhile, by a subscriber of drops, must not overtake
+        self._write_buffered(link)
+        if self._buffer:
+            self._start_backlog(link)
+        else:
+            self._full_link = None
 
     def _end_link(self, reason: str) -> None:
         """Clean up after the connection has ended: put its unsent messages back at the start of the buffer.
@@ -218,6 +309,7 @@ class Stream(ABC):
         self.link = self._active_link = None
         if link is not None:
             unsent = [(kind, bytes(body)) for kind, body in link.take_unsent() if kind in messages.ASK_FRAMES]
+            unsent += [(message.kind, message.body) for message in self._buffer.take()]
             waiting = [buffered_message(*frame) for frame in unsent if not ends_node_ask(*frame)]
             # A request about workflows fails like a sent one, because its caller may be able to use the store instead.
             waiting = [message for message in waiting if message.kind != FrameKind.RUN_REQUEST]
@@ -262,7 +354,6 @@ class ContactStream(Stream):
         self._closing = False  # the client leaves its block
         self._end_reason = "the client has left its block"
         self._node_leaves = False
-        self._changed = anyio.Event()  # set and replaced when a contact is found or lost
         self._drops_messages = False  # whether the log says that messages are dropped until there is a contact
 
     @property
@@ -273,20 +364,24 @@ class ContactStream(Stream):
     def _buffer_or_reroute(self, message: BufferedMessage) -> None:
         if self._closing:
             raise LinkClosedError(self._end_reason)
-        limit = max(self._runtime.settings.client.buffer, len(self._buffer))  # more if the last connection has left many
+        limit = max(self._runtime.settings.client.buffer, self._buffer.count)  # more if the last connection has left many
+        if message.ask and not limit:
+            self._drop(message, MailboxFullError("there is no contact"))
+            return
         self._buffer.add(message)
-        self._trim(limit)
+        if not message.ask:
+            self._trim(limit)
 
-    def _trim(self, limit: float = math.inf) -> None:
-        """Drop the oldest buffered messages until at most ``limit`` are left, and they fit into a connection's queue."""
-        while len(self._buffer) > limit or self._buffer.overflowing:
+    def _trim(self, limit: int) -> None:
+        """Drop the oldest buffered tells until at most ``limit`` are left, and they fit into a connection's queue."""
+        while self._buffer.count > limit or self._buffer.overflowing:
             if not self._drops_messages:
                 self._drops_messages = True
                 log.warning(
                     "messages are dropped until there is a contact, because the buffer is full "
                     "(see ClientSettings.buffer and LinkSettings.queue)"
                 )
-            kept = len(self._buffer) - 1
+            kept = self._buffer.count - 1
             reason = f"{kept} messages wait for a contact already" if kept else "there is no contact"
             self._drop(self._buffer.take_oldest(), MailboxFullError(reason))
 
@@ -303,6 +398,10 @@ class ContactStream(Stream):
             await checkpoint()  # there may be a connection afterwards
         while not self._closing:
             link = self._active_link
+            if link is not None and link is self._full_link:
+                if await self._send_behind_backlog(kind, body):
+                    return
+                continue
             if link is not None:
                 with suppress(LinkClosedError):
                     await link.send(kind, body)
@@ -318,12 +417,7 @@ class ContactStream(Stream):
 
     def _has_room(self, message: BufferedMessage) -> bool:
         """Whether the buffer takes a message without dropping another one."""
-        return len(self._buffer) < self._runtime.settings.client.buffer and self._buffer.fits(message)
-
-    def _wake_senders(self) -> None:
-        """Let the callers of `send` that wait for room try again."""
-        self._changed.set()
-        self._changed = anyio.Event()
+        return self._buffer.count < self._runtime.settings.client.buffer and self._buffer.fits(message)
 
     # --- Connections ------------------------------------------------------------------------------------------------------
 
@@ -372,7 +466,6 @@ class ContactStream(Stream):
             self._finder.mark_failed(contact)
             ended = "the client left its block" if self._closing else f"the connection to {link.peer_name} ended"
             self._end_link(f"{ended} before a reply came")
-            self._trim()
             self._wake_senders()
         if was_connected:
             self._finder.lost_at = anyio.current_time()
@@ -428,6 +521,7 @@ class ContactStream(Stream):
         if self.link is None:
             self._drop_all()
         else:
+            self._end_backlog(lambda message: not message.ask)
             self.link.close("the client leaves")
             await self.ended.wait()
 
@@ -461,7 +555,7 @@ class NodeStream(Stream):
         link = self._link_for(message.kind)
         if link is not None:  # the node is leaving
             with suppress(LinkClosedError):
-                link.write(message.kind, message.body)
+                (link.write_always if message.ask else link.write)(message.kind, message.body)
                 return
         if self._redirected and link is None:
             self._router.contact.take_over(message)
@@ -474,6 +568,10 @@ class NodeStream(Stream):
         while (link := self._link_for(kind)) is not None or not self._redirected:
             if link is None:
                 await self._route_known.wait()
+                continue
+            if link is self._full_link and self.has_backlog:
+                if await self._send_behind_backlog(kind, body):
+                    return
                 continue
             with suppress(LinkClosedError):
                 await link.send(kind, body)
@@ -499,6 +597,8 @@ class NodeStream(Stream):
     def close(self, reason: str, *, flush: bool) -> None:
         """Close the connection; with ``flush``, write all queued messages before."""
         self._end_reason = reason
+        if flush:
+            self._end_backlog(lambda message: not message.ask)
         if self.link is not None:
             (self.link.close if flush else self.link.abandon)(reason)
         else:  # `run` still dials, and ends when the dial is over

@@ -18,7 +18,6 @@ from casty_trio import (
     Behaviors,
     ClusterClient,
     ClusteredActorSystem,
-    MailboxFullError,
     ShardEnvelope,
     UnknownActorError,
     UsageError,
@@ -29,7 +28,7 @@ from casty_trio._client.refs import ClientRef, ClientRegionRef
 from casty_trio._cluster.remote.connection import PeerConnection
 from casty_trio._wire.serialization.encoded_message import EncodedMessage
 from casty_trio._wire.serialization.types.type_names import wire_name
-from casty_trio.errors import RequestRefusedError
+from casty_trio.errors import NotConnectedError, RequestRefusedError
 from casty_trio.events import DeadLetter, Lagged
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.actors.supervised_actors import collect_events
@@ -153,6 +152,7 @@ def test_ask_of_an_unknown_entity_type_fails() -> None:
     """L5: immediately, not at the timeout."""
 
     async def scenario(sim: Simulation, node: Node, client: ClusterClient, carts: Carts) -> None:
+        await trio.sleep(10)  # a node that has just started would hold the message
         other: Carts = client.entity_ref("basket", num_shards=5)
         with pytest.raises(
             UnknownActorError, match="node-1 has no sharded type 'basket', and has found no member that hosts it"
@@ -181,6 +181,7 @@ def test_ref_works_once_its_entity_type_is_spawned() -> None:
 
     async def scenario(sim: Simulation) -> None:
         async with make_node(sim) as node, make_client(sim) as client:
+            await trio.sleep(10)
             carts, one = carts_of(client), client.entity_ref("cart", "a", num_shards=SHARDS)
             with pytest.raises(UnknownActorError):
                 await client.ask(carts, entity_request("a", GetAll))
@@ -524,7 +525,7 @@ def test_cancellation_that_arrives_before_its_message_works() -> None:
     run_node_and_client(scenario)
 
 
-def test_full_link_queue_drops_tells_and_fails_asks() -> None:
+def test_full_link_queue_drops_tells_and_delays_asks() -> None:
     """W6: `send` waits, and later messages arrive."""
 
     async def scenario(sim: Simulation, node: Node, client: ClusterClient, carts: Carts) -> None:
@@ -533,8 +534,8 @@ def test_full_link_queue_drops_tells_and_fails_asks() -> None:
             carts.tell(ShardEnvelope("a", Fill(bytes(8_000))))
         dropped = client.statistics().dropped
         assert 25 < dropped < 40
-        with pytest.raises(MailboxFullError):
-            await client.ask(carts, lambda reply_to: ShardEnvelope("a", Fill(bytes(8_000))))
+        with pytest.raises(NotConnectedError, match="not sent, because the connection was full"):
+            await client.ask(carts, lambda reply_to: ShardEnvelope("a", Fill(bytes(8_000))), timeout=0.2)
         assert client.statistics().asks == 0
         await carts.send(ShardEnvelope("a", Fill(bytes(8_000))))
         sim.network.set_conditions(Conditions())

@@ -395,7 +395,7 @@ def test_full_buffer_drops_no_ask_while_it_has_other_messages() -> None:
                 carts.tell(ShardEnvelope("a", Put(number)))
             await hosts[0].start()
         assert replies == [()] * 9
-        assert await client.ask(carts, entity_request("a", GetAll)) == (19,)
+        assert await client.ask(carts, entity_request("a", GetAll)) == tuple(range(10, 20))
 
     cluster(program, size=1, buffer=10)
 

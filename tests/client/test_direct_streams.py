@@ -18,7 +18,6 @@ from casty_trio import (
     Behaviors,
     ClusterClient,
     ClusteredActorSystem,
-    MailboxFullError,
     OutcomeUnknownError,
     ServiceKey,
     Settings,
@@ -362,7 +361,7 @@ def test_watch_of_a_local_actor_outlives_one_of_two_connections() -> None:
 
 
 def test_unopened_stream_queues_a_limited_number_of_messages() -> None:
-    """The rest is dropped and counted, and an ask raises `MailboxFullError`."""
+    """The rest is dropped and counted, and an ask waits."""
 
     async def program(sim: Simulation, nodes: list[ClusteredActorSystem], client: ClusterClient, desks: Desks) -> None:
         sim.network.set_conditions(Conditions(stalled=True), between=("client-1", "node-2"))
@@ -370,9 +369,6 @@ def test_unopened_stream_queues_a_limited_number_of_messages() -> None:
             desks.tell(ShardEnvelope("a", Note(number)))
         dropped = client.statistics().dropped
         assert 0 < dropped < 1_500
-        with pytest.raises(MailboxFullError, match="too much waits for the connection to node-2"):
-            await client.ask(desks, to_entity("a", Notes))
-        await trio.sleep(4)
         assert await client.ask(desks, to_entity("a", Notes)) == tuple(range(2_000 - dropped))
 
     with_two_nodes(program, [1] * SHARDS, link=small_link())

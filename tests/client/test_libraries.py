@@ -40,7 +40,8 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
-def node() -> Iterator[NodeInThread]:
+def node(monkeypatch: pytest.MonkeyPatch) -> Iterator[NodeInThread]:
+    monkeypatch.setattr("casty_trio._cluster.sharding.service.STARTUP_TIME", 0)  # unknown types fail immediately
     running = NodeInThread()
     yield running
     running.stop()

@@ -13,7 +13,6 @@ from casty_trio import (
     ClusterClient,
     ClusteredActorSystem,
     ConnectError,
-    MailboxFullError,
     OutcomeUnknownError,
     Settings,
     ShardEnvelope,
@@ -226,26 +225,22 @@ def test_full_buffer_drops_the_oldest_messages() -> None:
     with_host(program)
 
 
-def test_ask_that_a_full_buffer_drops_fails_immediately() -> None:
-    """K4: the oldest one, if only asks wait."""
-    failures = list[tuple[int, float, str]]()
+def test_asks_wait_beside_a_full_buffer() -> None:
+    """K4: they push no message out."""
 
     async def program(sim: Simulation, host: Host, client: ClusterClient, carts: Carts) -> None:
-        async def ask(number: int) -> None:
-            try:
-                await client.ask(carts, entity_request("a", GetAll), timeout=60)
-            except MailboxFullError as error:
-                failures.append((number, trio.current_time(), str(error)))
+        async def ask() -> None:
+            assert await client.ask(carts, entity_request("a", GetAll), timeout=60) == (0, 1)
 
         await host.stop()
+        await trio.sleep(1)
+        for number in range(2):
+            carts.tell(ShardEnvelope("a", Put(number)))
         async with trio.open_nursery() as nursery:
-            for number in range(3):
-                await trio.sleep(1)
-                nursery.start_soon(ask, number)
-            third_at = trio.current_time()
+            for _ in range(3):
+                nursery.start_soon(ask)
             await trio.sleep(1)
             await host.start()
-        assert failures == [(0, third_at, "2 messages wait for a contact already")]
 
     with_host(program, settings=Settings(client=ClientSettings(buffer=2)))
 

@@ -237,6 +237,7 @@ class ShardRouter:
             node.senders,
             self._why_held,
         )
+        self.holds_until: float | None = None  # on a lone node that starts: no message is refused before this time
         self.check_hosts_at: float = math.inf
         self.dropped: int = 0
         self.sent: int = 0
@@ -580,7 +581,9 @@ class ShardRouter:
         self.check_hosts_at = math.inf
         if not self.held.count:
             return
-        if self.forwards and (no_hosts or not self.assignments.has_assignments):
+        if self.holds_until is not None and now < self.holds_until:
+            self.check_hosts_at = self.holds_until
+        elif self.forwards and (no_hosts or not self.assignments.has_assignments):
             late = now - UNKNOWN_TYPE_TIMEOUT + 0.01  # more than a rounding error, so that the next check is not due now
             self.lose_held(unknown_type_error(self.node.runtime.node_id, self.shard_type), late)
             self.check_hosts_at = self.held.waits_since + UNKNOWN_TYPE_TIMEOUT

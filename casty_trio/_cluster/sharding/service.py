@@ -63,6 +63,9 @@ INFORM_INTERVAL: Final = 0.1
 MAX_UNKNOWN_TYPES: Final = 100
 """Number of unknown types for which messages are held. Clients may use any names."""
 
+STARTUP_TIME: Final = 10.0
+"""Seconds after joining in which a lone node holds the messages of clients for types that its program may still spawn."""
+
 
 class ShardingService:
     """The sharded types of one node, and the coordinators that run on it.
@@ -90,6 +93,7 @@ class ShardingService:
         self._create_entity_store = create_entity_store
         self._regions: dict[str, Region] = {}
         self._inform_clients_at = -math.inf
+        self._startup_ends_at: float | None = None
         self._node = NodeContext(
             cluster,
             receive=self._receive,
@@ -99,7 +103,7 @@ class ShardingService:
         )
         self.queries: ShardQueries = self._node.queries
         self._coordinators = LocalCoordinators(self._node, self._regions)
-        self.frames: EntityFrameReceiver = EntityFrameReceiver(cluster.node, self._regions, self._region_for)
+        self.frames: EntityFrameReceiver = EntityFrameReceiver(cluster.node, self._regions, self._region_for_client)
         self.leaving: ShardHandOver = ShardHandOver(self._node, lambda: self._running)
         cluster.hosts.append(self)
         cluster.node.handlers |= {
@@ -173,13 +177,32 @@ class ShardingService:
         """
         region = self._regions.get(shard_type)
         has_others = len(self._node.members) > 1
+        if region is not None and region.router.holds_until is not None and region.is_unknown and not has_others:
+            return None  # it is only for clients: the program would wait for its own `spawn`
         if region is not None and region.router.has_ended and has_others:
             region = self._forwarding_region(shard_type, *region.config)
             self._add_region(region)
-        elif region is None and has_others and sum(each.is_unknown for each in self._running) < MAX_UNKNOWN_TYPES:
-            region = self._forwarding_region(shard_type, 1)
-            region.router.check_hosts_at = self._node.now() + UNKNOWN_TYPE_TIMEOUT
-            self._add_region(region)
+        elif region is None and has_others:
+            region = self._add_unknown_type(shard_type)
+        return region
+
+    def _region_for_client(self, shard_type: str) -> Region | None:
+        """As `_region_for`, but a lone node also has regions for unknown types during `STARTUP_TIME`."""
+        region = self._regions.get(shard_type)
+        if region is not None and not region.router.has_ended:
+            return region
+        ends_at = self._startup_ends_at
+        if region is None and len(self._node.members) == 1 and ends_at is not None and self._node.now() < ends_at:
+            return self._add_unknown_type(shard_type, holds_until=ends_at)
+        return self._region_for(shard_type)
+
+    def _add_unknown_type(self, shard_type: str, holds_until: float | None = None) -> Region | None:
+        if sum(each.is_unknown for each in self._running) >= MAX_UNKNOWN_TYPES:
+            return None
+        region = self._forwarding_region(shard_type, 1)
+        region.router.holds_until = holds_until
+        region.router.check_hosts_at = self._node.now() + UNKNOWN_TYPE_TIMEOUT
+        self._add_region(region)
         return region
 
     def _delivery_for(self, shard_type: str) -> EntityDelivery | None:
@@ -210,8 +233,8 @@ class ShardingService:
             for name, uids in sorted(owners.items())
         )
 
-    def resolve_entity(self, shard_type: str, entity_id: str) -> ActorRef[Any] | None:
-        region = self._region_for(shard_type)
+    def resolve_entity(self, shard_type: str, entity_id: str, *, is_received: bool = False) -> ActorRef[Any] | None:
+        region = self._region_for_client(shard_type) if is_received else self._region_for(shard_type)
         if region is None:
             return None
         check_entity_message(shard_type, entity_id)
@@ -271,6 +294,8 @@ class ShardingService:
                     fail_if_not_joined(self._cluster, message)
             return
         node.members = {m.uid: m for m in sorted(members, key=lambda member: member.age)}
+        if self._startup_ends_at is None:
+            self._startup_ends_at = node.now() + STARTUP_TIME
         # Regions come first, because a coordinator may assign the shards of removed members to others immediately.
         for region in list(self._regions.values()):  # one may be added, for a ref in a message that comes back
             region.members_changed()

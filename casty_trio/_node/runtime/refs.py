@@ -42,7 +42,7 @@ class ClusterRefs:
         match code:
             case refs.ENTITY:
                 shard_type, entity_id = refs.unpack_entity(payload)
-                ref = self._sharding.resolve_entity(shard_type, entity_id)
+                ref = self._sharding.resolve_entity(shard_type, entity_id, is_received=True)
                 if ref is None:  # `resolve_stored` would create a region for each of a client's unknown types
                     raise DecodeError(f"{shard_type}/{entity_id}: no such sharded type here")
                 return ref

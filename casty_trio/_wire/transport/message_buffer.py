@@ -45,14 +45,21 @@ class MessageBuffer:
     Parameters:
         room: the capacity in bytes. With the limit of a link's queue, all messages fit into the queue of a new link.
         max_size: the largest size of one message in bytes.
+        limits_asks: whether asks count towards the capacity. Otherwise, their callers and timeouts limit them.
+
+    Attributes:
+        count: the number of messages that count towards the capacity.
+        size: their bytes.
     """
 
-    def __init__(self, room: int, *, max_size: float = inf) -> None:
+    def __init__(self, room: int, *, max_size: float = inf, limits_asks: bool = True) -> None:
+        self._limits_asks = limits_asks
         self._room = room
         self._max_size = max_size
         # By the number of the ask, or a negative number. In a plain dict, finding the first key would be slow.
         self._waiting: OrderedDict[int, BufferedMessage] = OrderedDict()
         self._last_key = 0
+        self.count: int = 0
         self.size: int = 0
 
     def __len__(self) -> int:
@@ -64,7 +71,7 @@ class MessageBuffer:
     @property
     def overflowing(self) -> bool:
         """Whether the buffer exceeds its capacity. A buffer with only one message never does."""
-        return len(self) > 1 and self.size > self._room
+        return self.count > 1 and self.size > self._room
 
     def check(self, body: bytes) -> None:
         """Check the size of a message.
@@ -78,14 +85,22 @@ class MessageBuffer:
 
     def fits(self, held: BufferedMessage) -> bool:
         """Whether there is room for a message. An empty buffer has room for any."""
-        return not self._waiting or self.size + held.size <= self._room
+        return not self.count or not self._is_limited(held) or self.size + held.size <= self._room
+
+    def _is_limited(self, held: BufferedMessage) -> bool:
+        return self._limits_asks or not held.ask
+
+    def _account(self, held: BufferedMessage, change: int) -> None:
+        if self._is_limited(held):
+            self.count += change
+            self.size += change * held.size
 
     def add(self, held: BufferedMessage) -> None:
         """Add a message at the end. It replaces an earlier attempt of the same ask."""
         self.remove_ask(held.ask)
         self._last_key -= 1
         self._waiting[held.ask or self._last_key] = held
-        self.size += held.size
+        self._account(held, 1)
 
     def put_first(self, messages: Iterable[BufferedMessage]) -> None:
         """Add messages at the start, in their order."""
@@ -100,13 +115,21 @@ class MessageBuffer:
         """Remove the message of an ask, and return whether there was one."""
         held = self._waiting.pop(ask, None)
         if held is not None:
-            self.size -= held.size
+            self._account(held, -1)
         return held is not None
+
+    @property
+    def first(self) -> BufferedMessage:
+        """The message that has waited longest. The buffer must not be empty."""
+        return next(iter(self._waiting.values()))
+
+    def remove_first(self) -> None:
+        self._account(self._waiting.popitem(last=False)[1], -1)
 
     def take_oldest(self) -> BufferedMessage:
         """Remove and return the oldest tell or, if there are only asks, the oldest ask. The buffer must not be empty."""
         held = self._waiting.pop(next((key for key in self._waiting if key < 0), next(iter(self._waiting))))
-        self.size -= held.size
+        self._account(held, -1)
         return held
 
     def take(self, uids: Container[int] | None = None) -> list[BufferedMessage]:
@@ -114,5 +137,5 @@ class MessageBuffer:
         taken = {key: held for key, held in self._waiting.items() if uids is None or held.uid in uids}
         for key, held in taken.items():
             del self._waiting[key]
-            self.size -= held.size
+            self._account(held, -1)
         return list(taken.values())
