@@ -27,7 +27,7 @@ UNKNOWN_NAME = re.compile(r"(?:NameError: name|has no attribute|unexpected keywo
 
 def copy(folder: Path) -> None:
     """Copy everything that a test run needs."""
-    for name in ("casty_trio", "tests"):
+    for name in ("casty_trio", "docs", "tests"):
         shutil.copytree(ROOT / name, folder / name, ignore=shutil.ignore_patterns("__pycache__"))
     shutil.copy(ROOT / "pyproject.toml", folder)
 
