@@ -163,3 +163,26 @@ def test_leaving_client_writes_the_tells_behind_a_cancelled_ask() -> None:
             assert await node.ask(carts, entity_request("a", GetAll)) == (1,)
 
     simulate(scenario, seed=1)
+
+
+@pytest.mark.parametrize("lifetime", [1, 15])
+def test_node_warns_when_it_drops_the_tells_that_it_has_held(lifetime: int, caplog: pytest.LogCaptureFixture) -> None:
+    """L4: the node stops, or it never spawns the type."""
+
+    async def scenario(sim: Simulation) -> None:
+        async with make_node(sim), make_client(sim) as client:
+            for number in range(3):
+                await carts_of(client).send(ShardEnvelope("a", Put(number)))
+            await trio.sleep(lifetime)
+
+    simulate(scenario, seed=1)
+    assert "messages that have waited for a host of 'cart' are dropped" in caplog.text
+
+
+def test_timeout_of_a_held_ask_says_that_the_node_lacks_the_type() -> None:
+    async def scenario(sim: Simulation) -> None:
+        async with make_node(sim), make_client(sim) as client:
+            with pytest.raises(TimeoutError, match="has not spawned or served its type"):
+                await client.ask(carts_of(client), entity_request("a", GetAll))
+
+    simulate(scenario, seed=1)

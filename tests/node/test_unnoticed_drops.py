@@ -6,7 +6,15 @@ from typing import Any
 import anyio
 import pytest
 
-from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusterClient, ClusteredActorSystem, Mailbox
+from casty_trio import (
+    ActorContext,
+    ActorRef,
+    Behavior,
+    Behaviors,
+    ClusterClient,
+    ClusteredActorSystem,
+    Mailbox,
+)
 from casty_trio.settings import ShardingSettings, SingletonSettings
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.node.test_planned_stop_on_both_loops import node, warnings_in
@@ -104,8 +112,13 @@ def test_a_full_buffer_warns_once(settings: SingletonSettings | ShardingSettings
     simulate(scenario, seed=1)
 
 
-@pytest.mark.parametrize("kind", ["entity", "entity of a client", "singleton"])
-@pytest.mark.parametrize("stop_message", [None, -1])
+@pytest.mark.parametrize(
+    ("kind", "stop_message"),
+    [
+        *((kind, stop_message) for kind in ("entity", "entity of a client", "singleton") for stop_message in (None, -1)),
+        ("path", -1),  # without a stop message, the path is gone immediately, like that of any stopped actor
+    ],
+)
 @pytest.mark.parametrize("end", ["leave", "stop"])
 def test_the_last_host_drops_no_message_silently(
     kind: str, stop_message: int | None, end: str, caplog: pytest.LogCaptureFixture
@@ -130,13 +143,17 @@ def test_the_last_host_drops_no_message_silently(
             "shop", "b", 1, "b", seed_nodes=[("a", 1)], roles=["host"], env=sim.env("b"), insecure=True
         )
         async with node(sim, "a") as a, host, ClusterClient([("a", 1)], "shop", env=sim.env("client")) as client:
-            behavior: Behavior[Any] = Behaviors.sharded(entity, num_shards=2, role="host", stop_message=stop_message)
+            behavior: Behavior[Any] = Behaviors.sharded(
+                entity, num_shards=2, role="host", stop_message=stop_message, extract_entity_id=lambda _: "ann"
+            )
             if kind == "singleton":
                 behavior = Behaviors.singleton(entity(""), role="host", stop_message=stop_message)
             hosted = host.spawn(behavior, "work")
             ref = a.spawn(behavior, "work")
             await anyio.sleep(3)
-            if kind != "singleton":
+            if kind == "path":
+                ref = a.resolve(hosted.address)
+            elif kind != "singleton":
                 ref = (a if kind == "entity" else client).entity_ref("work", "ann")
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(keep_sending, ref)

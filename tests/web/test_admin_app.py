@@ -348,3 +348,11 @@ async def test_api_explains_wrong_arguments(entity_system: TestSystem, request_l
     with anyio.fail_after(10):
         response = await http.request(method, f"/api/{path}")
     assert (response.status_code, advice in response.text) == (status, True)
+
+
+@pytest.mark.parametrize("page", ["/workflows/", "/api/top/?limit=1"])
+@pytest.mark.parametrize("mount", ["", "/ops/admin"])
+async def test_trailing_slash_stays_below_the_prefix(mount: str, page: str) -> None:
+    http = connect(behind_proxy(mounted(protected=True) if mount else web.admin_app(protected=True), "/tools"))
+    url = f"https://example.com/tools{mount}{page}"
+    assert destination(await http.get(url)) == "".join(url.rsplit("/", 1))

@@ -81,10 +81,11 @@ async def test_wrong_argument_is_refused(action: AsyncMock, suffix: str, body: s
     action.assert_not_called()
 
 
-async def test_requests_of_the_table_are_accepted_without_a_mistake(action: AsyncMock) -> None:
+@pytest.mark.parametrize("body", ["", "{}", "{ }\n", "null"])
+async def test_requests_of_the_table_are_accepted_without_a_mistake(action: AsyncMock, body: str) -> None:
     async with TestSystem() as system, browser(system, actions=True) as http:
         for path, query in ROUTES.items():
-            await http.post(f"{path}?{query}", follow_redirects=False)
+            await http.post(f"{path}?{query}", content=body, follow_redirects=False)
     assert action.await_count == len(ROUTES)
 
 

@@ -163,7 +163,7 @@ class EntityDelivery:
         """
         target = None if isinstance(message, ShardQuery) else self._find_direct(entity_id)
         if slot is None and (target is None or self.entities.finishing):
-            self._warn_if_stopped((entity_id, message, slot), from_client=from_client)
+            self.warn_if_stopped((entity_id, message, slot), may_forward=from_client)
         if target is None and from_client:
             self.router.route_received((entity_id, message, slot))
         elif target is None:
@@ -171,13 +171,13 @@ class EntityDelivery:
         else:
             target.deliver(message, slot)
 
-    def _warn_if_stopped(self, message: EntityMessage, *, from_client: bool) -> None:
+    def warn_if_stopped(self, message: EntityMessage, *, may_forward: bool) -> None:
         """Warn if a tell of another process becomes a dead letter, because the entities here are stopping or gone (L4)."""
         router = self.router
         if router.has_shard(router.shard_of(message[0])):
             is_dropped = self.entities.stopping
-        else:  # only the messages of clients are forwarded
-            is_dropped = not from_client
+        else:
+            is_dropped = not may_forward
         if is_dropped and is_user_tell(message):
             text = (
                 "%r drops messages of other processes, because its entities have stopped on this node: "

@@ -500,6 +500,8 @@ class ShardRouter:
         owner = self.assignments.routes[shard]
         if not self.node.members:
             return "host", "the message waited, because this node is in no cluster"
+        if self.holds_until is not None and len(self.node.members) == 1:
+            return "host", "the message waited, because the only node has not spawned or served its type"
         if self.assignments.has_no_hosts or not self.node.oldest_host(self.role):
             return "host", "the message waited for a member that hosts its type"
         if not self.assignments.has_assignments:
@@ -561,6 +563,9 @@ class ShardRouter:
     def lose_held(self, error: AskError | ShardCountError, until: float = math.inf) -> None:
         """Fail the messages that were buffered up to the time ``until`` with ``error``, except asks that can be repeated."""
         for message in self.held.take_all(until):
+            if self.forwards and is_user_tell(message):
+                text = "messages that have waited for a host of %.255r are dropped: %s"
+                self.node.throttled_log.warning(("no host", self.shard_type), text, self.shard_type, error)
             self.repeat_or_lose(message, error)
 
     def fail_abandoned_asks(self) -> None:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 
 from starlette.applications import Starlette
 from starlette.middleware import Middleware
 from starlette.requests import Request
-from starlette.responses import PlainTextResponse, Response
-from starlette.routing import BaseRoute, Mount, Route
+from starlette.responses import PlainTextResponse, RedirectResponse, Response
+from starlette.routing import BaseRoute, Mount, Route, Router
+from starlette.types import Receive, Scope, Send
 
 from casty_trio._base.logs import Log, library_logger
 from casty_trio._base.validation import check_flag, import_extra, refuse
@@ -74,10 +76,22 @@ def admin_app(
         if isinstance(system, Observed) and tokens.of_cluster(system):
             log.warning("%s", tokens.invitation(system, "<its address>/"))  # only a request reveals the address
     guard = Middleware(Guard, login=login, actions=actions)
-    routes.append(Mount("", routes=_guarded_routes(admin), middleware=[guard]))
+    routes.append(Mount("", _RelativeRouter(_guarded_routes(admin), redirect_slashes=False), middleware=[guard]))
     app = Starlette(routes=routes, middleware=[Middleware(AddHeaders)], exception_handlers={CastyError: _explain})
     app.state.tokens = tokens  # ``node --http`` prints the link at its start
     return app
+
+
+class _RelativeRouter(Router):
+    """Removes a trailing slash by a relative redirect. Starlette's absolute one would lose the prefix of a proxy."""
+
+    async def not_found(self, scope: Scope, receive: Receive, send: Send) -> None:
+        last_segment = re.search(r"/([a-z-]+)/\Z", scope["path"])
+        if last_segment is None or scope["type"] != "http":
+            await super().not_found(scope, receive, send)
+            return
+        query = scope["query_string"].decode("latin-1")
+        await RedirectResponse(f"../{last_segment[1]}" + (f"?{query}" if query else ""))(scope, receive, send)
 
 
 async def _explain(request: Request, error: Exception) -> Response:

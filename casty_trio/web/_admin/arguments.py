@@ -25,6 +25,8 @@ async def read_arguments(request: Request, names: Collection[str], *, accepts_fo
     The request ends with status 400 if it has any other body, or an argument that is repeated or not in ``names``.
     """
     fields = await read_form(request)  # a body in another format yields fields, too
+    if [("".join(name.split()), value) for name, value in fields] in ([("{}", "")], [("null", "")]):
+        fields = []  # many HTTP clients send such JSON when there is no argument
     if fields and not (accepts_form and request.headers.get("content-type", "").lower().startswith(_FORM)):
         raise HTTPException(400, "this route does not read such a body: leave it out, and use query parameters")
     arguments: dict[str, str] = {}
