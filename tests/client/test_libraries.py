@@ -283,10 +283,10 @@ async def test_client_reports_lost_connections_and_dropped_messages(anyio_backen
             await anext(losses)
             for number in range(8):
                 carts.tell(ShardEnvelope("a", Put(number)))
-            assert (client.statistics().held, client.statistics().dropped) == (5, 3)  # the ask below drops one more
+            assert (client.statistics().held, client.statistics().dropped) == (5, 3)
             second = await anyio.to_thread.run_sync(NodeInThread, first.port)
             with anyio.CancelScope(shield=True):
-                assert await client.ask(carts, entity_request("a", GetAll), timeout=30) == (4, 5, 6, 7)
+                assert await client.ask(carts, entity_request("a", GetAll), timeout=30) == (3, 4, 5, 6, 7)
                 await anyio.to_thread.run_sync(second.stop)
             try:
                 await anyio.sleep(60)
@@ -297,7 +297,7 @@ async def test_client_reports_lost_connections_and_dropped_messages(anyio_backen
 
     with pytest.raises(ReconnectTimeoutError, match="for 3 s"):
         await program()
-    assert reported == [ContactPoints, Connected, Disconnected, *[MessageDropped] * 4, Connected, Disconnected]
+    assert reported == [ContactPoints, Connected, Disconnected, *[MessageDropped] * 3, Connected, Disconnected]
 
 
 async def await_cancelled_task() -> str:
