@@ -93,8 +93,8 @@ SERVER_TESTS = [  # listed, because it takes long to collect all tests
     *(f"tests/{folder}" for folder in ("cli", "client", "deploy", "durable/engine", "examples", "sql", "stores", "web")),
     "tests/wire/discovery",
     "tests/workflows/test_depot_processes.py",
-    "tests/test_leases.py",
-    "tests/test_kubernetes_leases.py",
+    "tests/cluster/test_leases.py",
+    "tests/cluster/test_kubernetes_leases.py",
 ]
 TEST_GROUPS = {
     "quick": ["-m", f"{USUAL} and not {EXTENDED}"],
@@ -156,7 +156,7 @@ FAULT_RUNS = {
         first="tests.cluster.membership.detector_figures --update-docs",
     ),
     "planted": FaultRun("tests.sim.planted", defaults="--write docs/reference/reliability.md"),
-    "mutants": FaultRun("tests.mutants"),
+    "mutants": FaultRun("tests.tools.mutants"),
     "chaos": FaultRun(f"tests.cluster.membership.chaos {recorded('chaos')}"),
     "entities": FaultRun(f"tests.cluster.sharding.processes {recorded('entities')}", defaults="--rounds 3"),
     "durable": FaultRun("tests.durable.engine.processes", defaults="--store postgres"),
@@ -167,7 +167,7 @@ FAULT_RUNS = {
         "pytest -rP -o faulthandler_timeout=1100 tests/examples/test_imports_processes.py -k postgresql",
         env={"CASTY_DOCUMENTS": "2000", "API_RATE": "20"},
     ),
-    "soak": FaultRun("tests.soak"),
+    "soak": FaultRun("tests.tools.soak"),
     "hostile": FaultRun("pytest -rP tests/cluster/remote/test_attacks.py", env={"CASTY_MAX_ASK_SECONDS": "0.1"}),
 }
 
@@ -272,7 +272,7 @@ def docs(session: nox.Session) -> None:
     install(session, "docs", "test")
     session.env["NO_MKDOCS_2_WARNING"] = "1"  # the dependency is limited to mkdocs 1
     if session.posargs == ["pictures"]:
-        session.run("python", "-m", "tests.pictures")
+        session.run("python", "-m", "tests.tools.pictures")
         return
     if session.posargs:
         session.run("mkdocs", *session.posargs)
@@ -305,7 +305,7 @@ def coverage(session: nox.Session) -> None:
 def fuzz(session: nox.Session) -> None:
     """Search for harmful input, five minutes for each target. `nox -s fuzz -- frames --seconds 60` runs one target."""
     install(session, "fuzz")
-    session.run("python", "-m", "tests.fuzz", *session.posargs)
+    session.run("python", "-m", "tests.tools.fuzz", *session.posargs)
 
 
 @nox.session
@@ -340,7 +340,7 @@ def wheel(session: nox.Session) -> None:
 def bench(session: nox.Session) -> None:
     """Measure casty_trio alone, once. `nox -s bench -- --help` lists the options."""
     install(session, "bench")
-    session.run("python", "-m", "tests.bench", *(session.posargs or ["--rounds", "1"]))
+    session.run("python", "-m", "tests.tools.bench", *(session.posargs or ["--rounds", "1"]))
 
 
 @nox.session(python=newest(), default=False)
@@ -353,4 +353,4 @@ def peers(session: nox.Session) -> None:
     session.run_install(
         *micromamba, "--channel", "conda-forge", "temporalio-cli", "redis-server", external=True, silent=True
     )
-    session.run("python", "-m", "tests.bench", "--peers", *session.posargs)
+    session.run("python", "-m", "tests.tools.bench", "--peers", *session.posargs)

@@ -13,7 +13,7 @@ from hypothesis import settings
 from trio.testing import MockClock
 
 from casty_trio.testing import virtual_time
-from tests.event_loops import nothing_left_on_asyncio
+from tests.helpers.event_loops import nothing_left_on_asyncio
 
 # With the default of 700 objects, the collector visits all imported modules again and again while the tests are collected.
 gc.set_threshold(50_000)

@@ -6,7 +6,7 @@ from typing import Any
 import anyio
 
 from casty_trio import ActorContext, ActorRef, ActorSystem, AskError, Behavior, Behaviors
-from tests.internals import message_counts
+from tests.helpers.internals import message_counts
 
 Ctx = ActorContext[Any]
 Ref = ActorRef[Any]

@@ -35,8 +35,8 @@ from casty_trio.settings import ActorSettings
 from casty_trio.testing import Simulation, wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Ref, assert_no_message_lost, assert_nothing_is_left
 from tests.actors.supervised_actors import Boom
-from tests.event_loops import running_tasks
-from tests.internals import message_counts, runtime_of
+from tests.helpers.event_loops import running_tasks
+from tests.helpers.internals import message_counts, runtime_of
 
 MAX_DEPTH = 3
 OPERATIONS = {

@@ -11,7 +11,7 @@ from casty_trio.events import Event
 from casty_trio.settings import ActorSettings
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Ref, assert_no_message_lost, assert_nothing_is_left, recorder
-from tests.event_loops import running_tasks
+from tests.helpers.event_loops import running_tasks
 
 Log = list[Any]
 

@@ -41,8 +41,8 @@ from tests.actors.helpers import (
     silent,
 )
 from tests.actors.supervised_actors import checked_system
-from tests.event_loops import running_tasks
-from tests.internals import message_counts, runtime_of
+from tests.helpers.event_loops import running_tasks
+from tests.helpers.internals import message_counts, runtime_of
 
 pytestmark = pytest.mark.anyio
 

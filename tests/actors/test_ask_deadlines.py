@@ -13,8 +13,8 @@ from casty_trio import ActorSystem, AskTimeoutError, Behaviors, UsageError
 from casty_trio.events import DeadLetter
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Gated, Get, Ref, ask_into, assert_no_message_lost, counter, recorder, silent
-from tests.event_loops import only_on_asyncio, run
-from tests.internals import message_counts
+from tests.helpers.event_loops import only_on_asyncio, run
+from tests.helpers.internals import message_counts
 
 pytestmark = pytest.mark.anyio
 

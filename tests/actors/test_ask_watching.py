@@ -11,7 +11,7 @@ from casty_trio._actors.asks.ask import AskSlot
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Get, counter, silent
 from tests.actors.supervised_actors import checked_system
-from tests.internals import runtime_of
+from tests.helpers.internals import runtime_of
 
 pytestmark = pytest.mark.anyio
 

@@ -21,8 +21,8 @@ from casty_trio.events import ActorFailed, ActorRestarted, DeadLetter
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Get, assert_no_message_lost, counter, recorder
 from tests.actors.supervised_actors import Boom, Log, checked_system, collect_events, scripted_actor, supervised
-from tests.event_loops import running_tasks
-from tests.internals import message_counts
+from tests.helpers.event_loops import running_tasks
+from tests.helpers.internals import message_counts
 
 pytestmark = pytest.mark.anyio
 

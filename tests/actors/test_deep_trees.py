@@ -12,7 +12,7 @@ from casty_trio._base.failures import flatten
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Ref, kept_cancellation
 from tests.actors.supervised_actors import Boom, checked_system
-from tests.event_loops import running_tasks
+from tests.helpers.event_loops import running_tasks
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow]
 

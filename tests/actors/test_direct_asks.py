@@ -31,7 +31,7 @@ from casty_trio.events import DeadLetter, LoopBlocked, SpyEvent
 from casty_trio.settings import ActorSettings
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Fail, Get, async_counter, counter, recorder
-from tests.internals import message_counts, runtime_of
+from tests.helpers.internals import message_counts, runtime_of
 
 pytestmark = pytest.mark.anyio
 

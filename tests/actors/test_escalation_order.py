@@ -11,7 +11,7 @@ from casty_trio.settings import ActorSettings
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Fail, counter, recorder
 from tests.actors.supervised_actors import Boom, Log, always, checked_system, collect_events, scripted_actor, supervised
-from tests.event_loops import running_tasks
+from tests.helpers.event_loops import running_tasks
 
 pytestmark = pytest.mark.anyio
 

@@ -12,8 +12,8 @@ from casty_trio.errors import SettingsError, SystemClosedError
 from casty_trio.events import ActorFailed, ActorStarted, DeadLetter, Event, Lagged
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Gated, assert_no_message_lost, counter, recorder
-from tests.event_loops import run
-from tests.internals import message_counts, runtime_of
+from tests.helpers.event_loops import run
+from tests.helpers.internals import message_counts, runtime_of
 
 pytestmark = pytest.mark.anyio
 

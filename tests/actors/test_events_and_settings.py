@@ -59,8 +59,8 @@ from casty_trio.settings import ActorSettings
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Fail, counter, hung, recorder
 from tests.actors.supervised_actors import Boom, Log, checked_system, collect_events, scripted_actor, supervised
-from tests.event_loops import run
-from tests.internals import runtime_of
+from tests.helpers.event_loops import run
+from tests.helpers.internals import runtime_of
 
 pytestmark = pytest.mark.anyio
 

@@ -33,7 +33,7 @@ from casty_trio.events import (
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Fail, Gated, Get, Ref, counter, hung, recorder
 from tests.actors.supervised_actors import Boom, Log, checked_system, collect_events, scripted_actor, supervised, with_hooks
-from tests.internals import event_subscribers_of, runtime_of
+from tests.helpers.internals import event_subscribers_of, runtime_of
 
 pytestmark = pytest.mark.anyio
 

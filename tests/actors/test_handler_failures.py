@@ -12,9 +12,9 @@ from casty_trio._base.failures import leaf_errors
 from casty_trio.events import ActorFailed
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Fail, Get, Panic, async_counter, counter, kept_cancellation, recorder
-from tests.cancelled_nursery import fail_when_cancelled
-from tests.event_loops import running_tasks
-from tests.internals import message_counts, runtime_of
+from tests.helpers.cancelled_nursery import fail_when_cancelled
+from tests.helpers.event_loops import running_tasks
+from tests.helpers.internals import message_counts, runtime_of
 
 pytestmark = pytest.mark.anyio
 

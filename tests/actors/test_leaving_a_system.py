@@ -26,8 +26,8 @@ from tests.actors.helpers import (
     recorder,
     silent,
 )
-from tests.event_loops import only_on_asyncio, only_on_trio, running_tasks
-from tests.internals import message_counts, runtime_of
+from tests.helpers.event_loops import only_on_asyncio, only_on_trio, running_tasks
+from tests.helpers.internals import message_counts, runtime_of
 
 pytestmark = pytest.mark.anyio
 

@@ -12,7 +12,7 @@ from trio.testing import MockClock
 from casty_trio import ActorContext, ActorSystem, Behaviors, MemoryStore
 from casty_trio._stores.records import StateClaim, StoredState
 from casty_trio.settings import ActorSettings
-from tests.event_loops import run
+from tests.helpers.event_loops import run
 
 Ctx = ActorContext[Any]
 

@@ -11,7 +11,7 @@ from casty_trio._base.errors import SelfAskError
 from casty_trio.events import DeadLetter
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Gated, Get, Ref, assert_no_message_lost, recorder
-from tests.internals import message_counts
+from tests.helpers.internals import message_counts
 
 pytestmark = pytest.mark.anyio
 

@@ -11,7 +11,7 @@ import trio
 from casty_trio import open_mailbox
 from casty_trio.errors import SettingsError
 from casty_trio.testing import wait_all_tasks_blocked
-from tests.event_loops import only_on_asyncio
+from tests.helpers.event_loops import only_on_asyncio
 
 pytestmark = pytest.mark.anyio
 

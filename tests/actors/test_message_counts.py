@@ -28,8 +28,8 @@ from casty_trio.errors import SystemClosedError
 from casty_trio.events import ActorStarted, DeadLetter
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Get, Ref, assert_no_message_lost, assert_nothing_is_left, counter, recorder
-from tests.event_loops import run, running_tasks
-from tests.internals import message_counts, runtime_of
+from tests.helpers.event_loops import run, running_tasks
+from tests.helpers.internals import message_counts, runtime_of
 
 pytestmark = pytest.mark.anyio
 

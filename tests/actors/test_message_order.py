@@ -13,8 +13,8 @@ from casty_trio.events import ActorFailed, ActorStarted
 from casty_trio.settings import ActorSettings
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Get, Ref, async_counter, counter, recorder
-from tests.event_loops import run, running_tasks
-from tests.internals import message_counts
+from tests.helpers.event_loops import run, running_tasks
+from tests.helpers.internals import message_counts
 
 pytestmark = pytest.mark.anyio
 

@@ -14,11 +14,11 @@ from casty_trio.events import ActorFailed, DeadLetter
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Get, Ref, assert_no_message_lost, recorder, silent
 from tests.actors.supervised_actors import Boom, Log, checked_system, collect_events, parent, scripted_actor, supervised
-from tests.internals import event_subscribers_of
+from tests.helpers.internals import event_subscribers_of
 
 pytestmark = pytest.mark.anyio
 
-# --- Times (tests/test_arguments.py has the invalid values of each argument) ---------------------------------------------
+# --- Times (tests/node/test_arguments.py has the invalid values of each argument) ---------------------------------------------
 
 
 @pytest.mark.parametrize("seconds", [math.nan, -1.0, True, "5"])

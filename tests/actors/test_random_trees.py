@@ -7,7 +7,7 @@ import pytest
 
 from casty_trio.testing import simulate
 from tests.actors.random_trees import scenario, simulated_scenario
-from tests.event_loops import only_on_asyncio, run
+from tests.helpers.event_loops import only_on_asyncio, run
 
 SEEDS = 40
 """Seeds for each kind of end. The error of a failing run has a note with its seed, which reproduces the failure."""

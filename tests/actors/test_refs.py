@@ -11,8 +11,8 @@ from casty_trio import ActorAddress, ActorContext, ActorRef, ActorSystem, Behavi
 from casty_trio.events import DeadLetter
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Get, assert_no_message_lost, counter, recorder
-from tests.event_loops import run, running_tasks
-from tests.internals import message_counts, runtime_of
+from tests.helpers.event_loops import run, running_tasks
+from tests.helpers.internals import message_counts, runtime_of
 
 pytestmark = pytest.mark.anyio
 

@@ -22,7 +22,7 @@ from casty_trio import ActorSystem, UsageError, shutdown_on_signals
 from casty_trio.errors import SettingsError, SystemClosedError
 from casty_trio.testing import Simulation, simulate, wait_all_tasks_blocked
 from tests.actors.helpers import hung
-from tests.event_loops import only_on_asyncio, only_on_trio, run, running_tasks
+from tests.helpers.event_loops import only_on_asyncio, only_on_trio, run, running_tasks
 
 pytestmark = pytest.mark.anyio
 

@@ -22,7 +22,7 @@ from casty_trio.settings import ActorSettings
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Get, assert_no_message_lost, counter
 from tests.actors.supervised_actors import Boom, Log, checked_system, collect_events, scripted_actor
-from tests.internals import message_counts
+from tests.helpers.internals import message_counts
 
 pytestmark = pytest.mark.anyio
 

@@ -24,7 +24,7 @@ from casty_trio.events import ActorFailed, ActorRestarted
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Fail, Get, ask_into, async_counter, counter, recorder
 from tests.actors.supervised_actors import Boom, Log, always, checked_system, collect_events, supervised, with_hooks
-from tests.internals import message_counts
+from tests.helpers.internals import message_counts
 
 pytestmark = pytest.mark.anyio
 

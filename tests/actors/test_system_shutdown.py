@@ -19,7 +19,7 @@ from casty_trio.settings import ActorSettings, LinkSettings, ShutdownSettings
 from casty_trio.testing import Simulation, simulate, wait_all_tasks_blocked
 from tests.actors.helpers import Get, counter, hung
 from tests.actors.supervised_actors import collect_events
-from tests.internals import node_of, runtime_of
+from tests.helpers.internals import node_of, runtime_of
 
 pytestmark = pytest.mark.anyio
 

@@ -29,7 +29,7 @@ from casty_trio.settings import ActorSettings
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Fail, Get, Ref, ask_into, recorder, silent
 from tests.actors.supervised_actors import checked_system, collect_events
-from tests.event_loops import only_on_asyncio
+from tests.helpers.event_loops import only_on_asyncio
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]
 

@@ -26,7 +26,7 @@ from casty_trio import (
 )
 from casty_trio.events import Event
 from casty_trio.testing import wait_all_tasks_blocked
-from tests.internals import actors_of, message_counts
+from tests.helpers.internals import actors_of, message_counts
 
 pytestmark = pytest.mark.anyio
 

@@ -15,7 +15,7 @@ from casty_trio.errors import SettingsError
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, counter
 from tests.actors.supervised_actors import Boom, Log, checked_system, scripted_actor, supervised
-from tests.internals import message_counts, runtime_of
+from tests.helpers.internals import message_counts, runtime_of
 
 pytestmark = pytest.mark.anyio
 

@@ -27,7 +27,7 @@ from casty_trio.events import ActorFailed, UnhandledMessage
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Fail, Gated, Get, Ref, assert_no_message_lost, counter, hung, recorder
 from tests.actors.supervised_actors import Boom, Log, checked_system, collect_events, scripted_actor, supervised
-from tests.internals import message_counts
+from tests.helpers.internals import message_counts
 
 pytestmark = pytest.mark.anyio
 

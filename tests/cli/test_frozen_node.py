@@ -22,7 +22,7 @@ from casty_trio._cli.commands import main
 from casty_trio._cli.node.freeze_monitor import is_stopped
 from casty_trio.errors import PoisonMessageError
 from tests.cli.program import Harm
-from tests.long_cases import long_after
+from tests.helpers.long_cases import long_after
 
 ROOT = Path(__file__).parents[2]
 

@@ -12,7 +12,7 @@ import trio
 from casty_trio import ClusterClient
 from tests.cli.process_pools import Adder, Sum
 from tests.cli.test_frozen_node import ROOT, wait_until
-from tests.long_cases import long_after
+from tests.helpers.long_cases import long_after
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="needs each start method")]
 

@@ -9,7 +9,7 @@ import anyio
 import pytest
 from anyio.abc import Process
 
-from tests.real_processes import is_running, until
+from tests.helpers.real_processes import is_running, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")]
 

@@ -36,7 +36,7 @@ from casty_trio._stores.state_store import StateStore
 from casty_trio._wire.serialization.stored.state_codec import encode
 from tests.cli import program
 from tests.durable.engine.tills import Sales, sell, till
-from tests.store_reports import store_report
+from tests.helpers.store_reports import store_report
 from tests.stores.postgres import new_database
 
 

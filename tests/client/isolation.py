@@ -23,8 +23,8 @@ import trio.testing
 from casty_trio import ClusterClient, ClusteredActorSystem, Settings, ShardEnvelope
 from casty_trio.events import Connected, Disconnected
 from casty_trio.settings import LinkSettings
-from tests.fault_proxy import FaultProxy, fault_proxy
-from tests.internals import node_of
+from tests.helpers.fault_proxy import FaultProxy, fault_proxy
+from tests.helpers.internals import node_of
 from tests.sim.shop import NAME, Carts, Name, Put, carts_of, entity_request, open_shop
 
 ASKS = 100

@@ -58,7 +58,7 @@ from casty_trio.events import ClusterClientUp, Connected, ContactPointRemoved, C
 from casty_trio.settings import ActorSettings, ClientSettings, LinkSettings
 from casty_trio.testing import Conditions, Simulation
 from tests.cluster.membership.simulated_clusters import NAME, PORT, Cluster, cluster, run
-from tests.internals import node_of, runtime_of
+from tests.helpers.internals import node_of, runtime_of
 
 FOUR = ("n1", "n2", "n3", "n4")
 AKKA = LinkSettings(keep_alive=1.0, dead_after=3.0)

@@ -33,7 +33,7 @@ from casty_trio.events import DeadLetter, Lagged
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.actors.supervised_actors import collect_events
 from tests.cluster.remote.nodes import until
-from tests.internals import message_counts, node_of, runtime_of
+from tests.helpers.internals import message_counts, node_of, runtime_of
 from tests.sim.shop import (
     SHARDS,
     Carts,

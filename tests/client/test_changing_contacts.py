@@ -41,7 +41,7 @@ from casty_trio.settings import ClientSettings
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.client.desks import contact_of
 from tests.client.fake_nodes import fake_node
-from tests.internals import node_of, services_of
+from tests.helpers.internals import node_of, services_of
 from tests.sim.shop import (
     PORT,
     Carts,

@@ -16,7 +16,7 @@ from casty_trio.settings import ReceptionistSettings
 from casty_trio.testing import Simulation, simulate
 from tests.client.desks import SHARDS, Desks, Where, spawn_desks, to_entity, wait_for_assignments
 from tests.client.node_in_thread import NodeInThread
-from tests.internals import node_of, services_of
+from tests.helpers.internals import node_of, services_of
 from tests.sim.shop import NAME, PORT, SHARDS as CARTS, Carts, Ctx, GetAll, Host, entity_request, make_client, make_node
 
 EDGE = Settings(receptionist=ReceptionistSettings(role="edge"))

@@ -32,7 +32,7 @@ from casty_trio.testing import Conditions, Simulation, simulate
 from tests.client.desks import SHARDS, Desks, NoReply, Note, Notes, Where, spawn_desks, to_entity, wait_for_assignments
 from tests.cluster.membership import simulated_clusters
 from tests.cluster.remote.nodes import watcher
-from tests.internals import node_of
+from tests.helpers.internals import node_of
 from tests.sim.shop import PORT, Ctx, make_client, make_node, small_link
 
 pytestmark = pytest.mark.extended

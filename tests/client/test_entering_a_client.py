@@ -12,7 +12,7 @@ from casty_trio.errors import HandshakeError, SettingsError, SystemClosedError
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.client.fake_nodes import fake_node, serve, silent_node
-from tests.internals import message_counts, node_of
+from tests.helpers.internals import message_counts, node_of
 from tests.sim.shop import (
     PORT,
     SHARDS,

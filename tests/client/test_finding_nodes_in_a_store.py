@@ -22,7 +22,7 @@ from casty_trio.settings import ClientSettings
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.remote.nodes import until
 from tests.durable.engine.accounts import account_entity, deposit
-from tests.internals import access_statistics
+from tests.helpers.internals import access_statistics
 from tests.stores.postgres import new_database
 
 Store = StateStore | str | Path

@@ -10,7 +10,7 @@ from casty_trio._client.streams import SETTLED
 from casty_trio.events import Connected, Disconnected
 from casty_trio.testing import Simulation, simulate
 from tests.client.desks import contact_of
-from tests.internals import entity_home, runtime_of
+from tests.helpers.internals import entity_home, runtime_of
 from tests.sim.shop import PORT, Carts, Host, Name, carts_of, entity_request, make_client
 
 ADDRESSES = tuple((f"node-{number}", PORT) for number in (1, 2, 3))

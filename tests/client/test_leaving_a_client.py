@@ -12,8 +12,8 @@ from casty_trio import ClusterClient, ClusteredActorSystem, ConnectError, Outcom
 from casty_trio.errors import ReconnectTimeoutError, SystemClosedError
 from casty_trio.settings import ClientSettings
 from casty_trio.testing import Conditions, Simulation, simulate
-from tests.internals import node_of
-from tests.long_cases import long_after
+from tests.helpers.internals import node_of
+from tests.helpers.long_cases import long_after
 from tests.sim.shop import (
     PORT,
     Carts,

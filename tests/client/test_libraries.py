@@ -33,7 +33,7 @@ from casty_trio.events import ClientEvent, Connected, ContactPoints, Disconnecte
 from casty_trio.settings import ClientSettings
 from tests.client import client_program
 from tests.client.node_in_thread import NodeInThread
-from tests.run_program import run_program
+from tests.helpers.run_program import run_program
 from tests.sim.shop import NAME, SHARDS, Carts, GetAll, Ignore, Put, cart, entity_request
 
 pytestmark = pytest.mark.slow

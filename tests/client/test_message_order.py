@@ -11,7 +11,7 @@ from casty_trio import ActorRef, Behavior, Behaviors, ClusterClient, ClusteredAc
 from casty_trio.errors import MessageTooLargeError
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Simulation, simulate
-from tests.internals import message_counts
+from tests.helpers.internals import message_counts
 from tests.sim.shop import (
     NAME,
     SHARDS,

@@ -24,8 +24,8 @@ from casty_trio._wire.transport.session import Identity, Session
 from casty_trio.errors import NotConnectedError, ReconnectTimeoutError, SystemClosedError
 from casty_trio.settings import ClientSettings, LinkSettings
 from casty_trio.testing import Conditions, SimulatedEnv, Simulation, simulate
-from tests.internals import entity_home, node_of
-from tests.long_cases import long_after
+from tests.helpers.internals import entity_home, node_of
+from tests.helpers.long_cases import long_after
 from tests.sim.shop import (
     NAME,
     PORT,

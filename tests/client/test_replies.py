@@ -25,7 +25,7 @@ from casty_trio._client.refs import ClientRef
 from casty_trio.errors import EncodeError, ReplyNotSentError
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Simulation, simulate
-from tests.internals import node_of, peer_statistics, runtime_of
+from tests.helpers.internals import node_of, peer_statistics, runtime_of
 from tests.sim.shop import (
     NAME,
     PORT,

@@ -28,7 +28,7 @@ from casty_trio.errors import ReconnectTimeoutError, RequestRefusedError, System
 from casty_trio.events import Lagged
 from casty_trio.settings import ClientSettings
 from tests.client.node_in_thread import NodeInThread
-from tests.internals import runtime_of
+from tests.helpers.internals import runtime_of
 from tests.sim.shop import NAME, Carts, Ctx, GetAll, Late, Name, Put, carts_of, entity_request, request
 
 pytestmark = [pytest.mark.slow, pytest.mark.anyio]

@@ -12,7 +12,7 @@ from typing import Any
 
 import httpx
 
-from tests.etcd import running
+from tests.helpers.etcd import running
 
 DEPLOY = Path(__file__).parents[2] / "deploy"
 

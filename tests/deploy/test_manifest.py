@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from tests.kubernetes import NEEDS_KUBERNETES, RESTRICTED, Namespace, manifest
+from tests.helpers.kubernetes import NEEDS_KUBERNETES, RESTRICTED, Namespace, manifest
 
 pytestmark = NEEDS_KUBERNETES
 

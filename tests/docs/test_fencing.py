@@ -14,8 +14,8 @@ import trio
 from casty_trio import ActorRef, AskError, Behaviors, ClusteredActorSystem, Env, ShardEnvelope
 from casty_trio.testing import Simulation, simulate
 from tests.docs.blocks import blocks
-from tests.internals import entity_home
-from tests.long_cases import long_after
+from tests.helpers.internals import entity_home
+from tests.helpers.long_cases import long_after
 
 PAGE = Path(__file__).parents[2] / "docs" / "how-to" / "fence-your-database.md"
 NODES = ("n1", "n2", "n3")

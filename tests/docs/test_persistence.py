@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.docs.blocks import blocks
-from tests.run_program import run_program
+from tests.helpers.run_program import run_program
 from tests.stores.postgres import new_database
 
 ROOT = Path(__file__).parents[2]

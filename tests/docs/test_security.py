@@ -42,7 +42,7 @@ from casty_trio.settings import AccessSettings
 from casty_trio.testing import Simulation
 from tests.cluster.membership.simulated_clusters import NAME, PORT, cluster, run
 from tests.durable.entities.notebooks import Notebook, Written
-from tests.internals import node_of
+from tests.helpers.internals import node_of
 from tests.wire.transport.authority import Authority
 
 pytestmark = pytest.mark.extended

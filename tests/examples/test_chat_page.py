@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Page, expect
 
-from tests.browser import page as page
 from tests.examples.chat_servers import chat_server, fake_server
+from tests.helpers.browser import page as page
 
 pytestmark = [pytest.mark.slow, pytest.mark.servers]
 

@@ -16,7 +16,7 @@ from casty_trio import ActorSystem, Behaviors, MemoryStore
 from casty_trio.testing import Simulation
 from examples.guides import online_users, totals
 from tests.cluster.membership.simulated_clusters import cluster, run
-from tests.run_program import run_program
+from tests.helpers.run_program import run_program
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 SIMULATIONS = {"shipping_under_faults.py"}

@@ -31,12 +31,12 @@ from casty_trio import (
 )
 from casty_trio._stores.records import DueMessage, StateClaim, StateCommit, StoredMessage, StoredState
 from casty_trio.testing._simulation import NodeProgram, SimulatedEnv
-from tests.fault_plans.observer import Invariant, Life
+from tests.helpers.fault_plans.observer import Invariant, Life
 from tests.sim.hand_offs import HandOffs
 from tests.sim.memberships import system_of
 
 if TYPE_CHECKING:
-    from tests.fault_plans.runner import Bench
+    from tests.helpers.fault_plans.runner import Bench
 
 __all__ = ["Deposit", "DurableChanges", "SimulatedStore", "accounts"]
 

@@ -14,7 +14,7 @@ import trio
 from casty_trio import CastyError, ClusterClient, ShardEnvelope
 from casty_trio.events import Event, Lagged
 from casty_trio.testing import Conditions, Simulation, simulate
-from tests.internals import message_counts
+from tests.helpers.internals import message_counts
 from tests.sim.shop import (
     Carts,
     Fail,

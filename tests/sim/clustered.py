@@ -15,9 +15,9 @@ from casty_trio.errors import NodeDownedError
 from casty_trio.events import Event, MemberDowned, MemberLeft, MemberRemoved, UnreachableMember
 from casty_trio.testing import Network, SimulatedEnv
 from casty_trio.testing._simulation import NodeProgram
-from tests.fault_plans.observer import Invariant, Life
-from tests.fault_plans.runner import Bench
-from tests.internals import is_downed, member_of, membership_statistics, observations_of, refuses_connections
+from tests.helpers.fault_plans.observer import Invariant, Life
+from tests.helpers.fault_plans.runner import Bench
+from tests.helpers.internals import is_downed, member_of, membership_statistics, observations_of, refuses_connections
 from tests.sim.entities import EntityTraffic, Item, Tally
 from tests.sim.hand_offs import HandOffs, first_fault
 from tests.sim.memberships import Convergence, MembershipInvariant, ObservedView, Suspicions, system_of

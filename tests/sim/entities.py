@@ -21,14 +21,14 @@ from casty_trio._base.refs.entity import Passivation, ShardEnvelope
 from casty_trio._base.refs.ref import ActorRef
 from casty_trio._node.system import ClusteredActorSystem
 from casty_trio.errors import AskError
-from tests.fault_plans.observer import Invariant, Life
-from tests.internals import member_of, shard_homes
+from tests.helpers.fault_plans.observer import Invariant, Life
+from tests.helpers.internals import member_of, shard_homes
 from tests.sim.hand_offs import first_fault
 from tests.sim.invariants import MessageOrder
 from tests.sim.memberships import system_of
 
 if TYPE_CHECKING:
-    from tests.fault_plans.runner import Bench
+    from tests.helpers.fault_plans.runner import Bench
 
 __all__ = ["AllHandled", "EntityTraffic", "HealthyStart", "Item", "OneInstance", "SettledShards", "Tally"]
 

@@ -23,10 +23,10 @@ from casty_trio._base.interfaces.events import (
     TakeOverAdvanced,
 )
 from casty_trio.testing._network import Undo
-from tests.fault_plans.faults import Crash, Kill, Leave, Pause, Stage, Step
-from tests.fault_plans.observer import Invariant, Life
-from tests.fault_plans.plan import FORMING, Plan
-from tests.fault_plans.runner import Bench
+from tests.helpers.fault_plans.faults import Crash, Kill, Leave, Pause, Stage, Step
+from tests.helpers.fault_plans.observer import Invariant, Life
+from tests.helpers.fault_plans.plan import FORMING, Plan
+from tests.helpers.fault_plans.runner import Bench
 
 STEPS: Final = ("initiated", "held", "flushed", "stopped", "started", "released")
 """The steps of a hand-off, in order."""

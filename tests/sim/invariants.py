@@ -15,9 +15,9 @@ import trio
 
 from casty_trio._base.interfaces.events import DeadLetter, Event, LinkLost, NodeGone
 from casty_trio._node.system import ClusteredActorSystem
-from tests.fault_plans.nodes import Change
-from tests.fault_plans.observer import Invariant, Life
-from tests.internals import message_counts, node_of, peer_statistics, protocol_errors, runtime_of
+from tests.helpers.fault_plans.nodes import Change
+from tests.helpers.fault_plans.observer import Invariant, Life
+from tests.helpers.internals import message_counts, node_of, peer_statistics, protocol_errors, runtime_of
 
 __all__ = [
     "AsksEnd",

@@ -16,8 +16,8 @@ from casty_trio._workflows.worker.take_planner import PAUSED_INTERVAL
 from casty_trio.errors import StaleOwnerError
 from casty_trio.events import ActorFailed, Event
 from casty_trio.testing._simulation import WALL_TIME_AT_START
-from tests.fault_plans.observer import Invariant, Life
-from tests.fault_plans.plan import Plan
+from tests.helpers.fault_plans.observer import Invariant, Life
+from tests.helpers.fault_plans.plan import Plan
 from tests.sim.job_history import SCHEDULED, Change, Run, Tables
 from tests.sim.post_office import INTERVAL, LONG_SLEEP, NEED_NEW_RELEASE, NEED_REPAIR, QUEUES, Job
 from tests.sim.store_server import StoreFault

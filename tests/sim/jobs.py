@@ -30,10 +30,10 @@ from casty_trio._workflows.records import RunStart, encode_record
 from casty_trio._workflows.worker.hosted_run import SHORT_WAIT
 from casty_trio.errors import UnknownScheduleError, UnknownWorkflowError, WorkflowEndedError
 from casty_trio.testing._simulation import NodeProgram
-from tests.fault_plans import faults
-from tests.fault_plans.observer import Invariant
-from tests.fault_plans.plan import Plan
-from tests.fault_plans.runner import Bench
+from tests.helpers.fault_plans import faults
+from tests.helpers.fault_plans.observer import Invariant
+from tests.helpers.fault_plans.plan import Plan
+from tests.helpers.fault_plans.runner import Bench
 from tests.sim.job_history import DECLARED, SCHEDULED, Run, Tables
 from tests.sim.job_invariants import (
     TAKEOVER,

@@ -19,11 +19,11 @@ import trio
 from casty_trio import ClusteredActorSystem
 from casty_trio._base.interfaces.shared_data import Level, SharedData
 from casty_trio.errors import NotEnoughNodesError
-from tests.fault_plans import faults
-from tests.fault_plans.observer import Invariant, Life
+from tests.helpers.fault_plans import faults
+from tests.helpers.fault_plans.observer import Invariant, Life
 
 if TYPE_CHECKING:
-    from tests.fault_plans.runner import Bench
+    from tests.helpers.fault_plans.runner import Bench
 
 KINDS: Final = ("register", "flag", "set", "map", "counter")
 TURN: Final = 4.0

@@ -13,8 +13,8 @@ import trio
 from casty_trio._base.interfaces.events import Event, NodeGone
 from casty_trio._base.interfaces.member import MemberStatus
 from casty_trio._node.system import ClusteredActorSystem
-from tests.fault_plans.nodes import Change
-from tests.fault_plans.observer import Invariant, Life
+from tests.helpers.fault_plans.nodes import Change
+from tests.helpers.fault_plans.observer import Invariant, Life
 
 __all__ = ["Convergence", "MembershipInvariant", "ObservedView", "Suspicions", "Views", "system_of"]
 

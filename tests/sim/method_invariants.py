@@ -13,7 +13,7 @@ from casty_trio import AskError
 from casty_trio._base.errors import HandlerTimeoutError
 from casty_trio.errors import CircularAskError, KeyReusedError, StaleOwnerError
 from casty_trio.events import ActorFailed, Event
-from tests.fault_plans.observer import Invariant, Life
+from tests.helpers.fault_plans.observer import Invariant, Life
 from tests.sim.store_server import StoreServer
 from tests.sim.tills import TILLS, Book, Line, PlannedBugError, ending_of, events_of, is_sold_out, messages_of, number_of
 

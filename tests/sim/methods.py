@@ -21,10 +21,10 @@ from casty_trio import AskError, ClusterClient, ClusteredActorSystem
 from casty_trio.errors import ConnectError, EventsDeletedError, KeyReusedError
 from casty_trio.testing import SimulatedEnv
 from casty_trio.testing._simulation import NodeProgram
-from tests.fault_plans import faults
-from tests.fault_plans.observer import Invariant
-from tests.fault_plans.plan import FORMING, Plan, Swarm
-from tests.fault_plans.runner import Bench
+from tests.helpers.fault_plans import faults
+from tests.helpers.fault_plans.observer import Invariant
+from tests.helpers.fault_plans.plan import FORMING, Plan, Swarm
+from tests.helpers.fault_plans.runner import Bench
 from tests.sim.accounts import PORT
 from tests.sim.method_invariants import Followers, Keys, Ledger, NestedCalls, Searches
 from tests.sim.store_server import TROUBLES, StoreConnection, StoreFault, StoreServer

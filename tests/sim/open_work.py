@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
 import trio
 
 from casty_trio import ActorContext, ActorRef, AskError, Behavior, Behaviors, ClusteredActorSystem
-from tests.fault_plans.observer import Invariant
+from tests.helpers.fault_plans.observer import Invariant
 
 if TYPE_CHECKING:
-    from tests.fault_plans.runner import Bench
+    from tests.helpers.fault_plans.runner import Bench
 
 TYPE: Final = "job"
 IDS: Final = tuple(f"j{number:02}" for number in range(30))

@@ -19,11 +19,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from tests.doc_tables import DOCS, write_between
-from tests.fault_plans.faults import Leave, Step
-from tests.fault_plans.plan import Plan
-from tests.fault_plans.runner import run_plan
-from tests.run_results import describe_failure, keep, read, silence
+from tests.helpers.doc_tables import DOCS, write_between
+from tests.helpers.fault_plans.faults import Leave, Step
+from tests.helpers.fault_plans.plan import Plan
+from tests.helpers.fault_plans.runner import run_plan
+from tests.helpers.run_results import describe_failure, keep, read, silence
 from tests.sim.clustered import clustered
 
 PAGE: Final = DOCS / "reference/reliability.md"

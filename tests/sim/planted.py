@@ -28,10 +28,10 @@ from casty_trio._cluster.membership.bootstrap import Bootstrap
 from casty_trio._cluster.membership.gossip import Gossip
 from casty_trio._cluster.membership.membership_view import MembershipView, Observation, SeenView
 from casty_trio._cluster.sharding.region_assignments import RegionAssignments
-from tests.fault_plans.observer import InvariantError
-from tests.fault_plans.plan import Swarm
-from tests.fault_plans.runner import run_plan
-from tests.run_results import silence
+from tests.helpers.fault_plans.observer import InvariantError
+from tests.helpers.fault_plans.plan import Swarm
+from tests.helpers.fault_plans.runner import run_plan
+from tests.helpers.run_results import silence
 from tests.sim.clustered import clustered_with_crashes
 
 MAX_SEEDS: Final = 1_000

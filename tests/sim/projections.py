@@ -19,8 +19,8 @@ from casty_trio._actors.behaviors.projection import PersistedEvent
 from casty_trio.settings import SingletonSettings
 from casty_trio.testing import SimulatedEnv
 from casty_trio.testing._simulation import NodeProgram
-from tests.fault_plans.observer import Invariant, Life
-from tests.fault_plans.runner import Bench
+from tests.helpers.fault_plans.observer import Invariant, Life
+from tests.helpers.fault_plans.runner import Bench
 from tests.sim import stored_members
 from tests.sim.accounts import PORT
 from tests.sim.memberships import system_of

@@ -17,8 +17,8 @@ from casty_trio._client.client import ClusterClient
 from casty_trio._node.system import ActorSystem
 from casty_trio.errors import ConnectError, SystemClosedError
 from casty_trio.testing._simulation import SimulatedEnv
-from tests.fault_plans.observer import Invariant
-from tests.internals import event_subscribers_of, runtime_of
+from tests.helpers.fault_plans.observer import Invariant
+from tests.helpers.internals import event_subscribers_of, runtime_of
 
 __all__ = ["Listings", "Subscriptions"]
 

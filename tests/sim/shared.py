@@ -22,12 +22,12 @@ from casty_trio._base.interfaces.shared_data import Entry, EntryId
 from casty_trio._durable.shared_data import storage
 from casty_trio.errors import NotEnoughNodesError
 from casty_trio.testing._simulation import NodeProgram, SimulatedEnv
-from tests.fault_plans.observer import Invariant, Life
+from tests.helpers.fault_plans.observer import Invariant, Life
 from tests.sim.accounts import SimulatedStore
 from tests.sim.majorities import MajorityReads, write_and_read
 
 if TYPE_CHECKING:
-    from tests.fault_plans.runner import Bench
+    from tests.helpers.fault_plans.runner import Bench
 
 __all__ = ["SharedNumbers", "shared"]
 

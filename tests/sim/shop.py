@@ -21,7 +21,7 @@ from casty_trio import (
 )
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Simulation, simulate
-from tests.internals import message_counts
+from tests.helpers.internals import message_counts
 
 T = TypeVar("T")
 Ctx = ActorContext[Any]

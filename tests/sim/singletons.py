@@ -16,12 +16,12 @@ from casty_trio._base.interfaces.context import ActorContext, Behavior
 from casty_trio._base.refs.ref import ActorRef
 from casty_trio._node.system import ClusteredActorSystem
 from casty_trio.errors import AskError
-from tests.fault_plans.observer import Invariant, Life
+from tests.helpers.fault_plans.observer import Invariant, Life
 from tests.sim.entities import AllHandled, HealthyStart, Item, OneInstance, Tally
 from tests.sim.invariants import MessageOrder
 
 if TYPE_CHECKING:
-    from tests.fault_plans.runner import Bench
+    from tests.helpers.fault_plans.runner import Bench
 
 __all__ = ["OneSingleton", "SingletonComplete", "SingletonOnce", "SingletonReplies", "SingletonTraffic"]
 

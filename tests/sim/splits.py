@@ -37,10 +37,10 @@ from casty_trio import (
     StaticQuorum,
 )
 from casty_trio.testing._simulation import NodeProgram, SimulatedEnv
-from tests.fault_plans.faults import Crash, Isolate, LongPause, Partition, Pause, Restart, Stall
-from tests.fault_plans.observer import Invariant
-from tests.fault_plans.plan import Swarm
-from tests.fault_plans.runner import Bench
+from tests.helpers.fault_plans.faults import Crash, Isolate, LongPause, Partition, Pause, Restart, Stall
+from tests.helpers.fault_plans.observer import Invariant
+from tests.helpers.fault_plans.plan import Swarm
+from tests.helpers.fault_plans.runner import Bench
 from tests.sim.accounts import OWNERS, PORT, accounts
 from tests.sim.memberships import system_of
 

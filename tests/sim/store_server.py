@@ -15,8 +15,8 @@ from casty_trio._stores.records import FailedMessage, StateCommit
 from casty_trio._stores.sqlite.runs import SqliteRuns
 from casty_trio._stores.sqlite.store import Database, SqliteTables
 from casty_trio.testing._network import Undo, do_nothing
-from tests.fault_plans.faults import Stage, Step
-from tests.fault_plans.runner import Bench
+from tests.helpers.fault_plans.faults import Stage, Step
+from tests.helpers.fault_plans.runner import Bench
 from tests.sim.accounts import AccountStore
 
 T = TypeVar("T")

@@ -22,11 +22,11 @@ from casty_trio import ActorFailedError, AskError, ClusteredActorSystem, Entity,
 from casty_trio._actors.asks.retries import was_not_handled
 from casty_trio.errors import NotEnoughNodesError, NotJoinedError
 from casty_trio.testing._simulation import NodeProgram
-from tests.fault_plans import faults
-from tests.fault_plans.faults import Partition, Step
-from tests.fault_plans.observer import Invariant
-from tests.fault_plans.plan import Plan, Swarm
-from tests.fault_plans.runner import Bench
+from tests.helpers.fault_plans import faults
+from tests.helpers.fault_plans.faults import Partition, Step
+from tests.helpers.fault_plans.observer import Invariant
+from tests.helpers.fault_plans.plan import Plan, Swarm
+from tests.helpers.fault_plans.runner import Bench
 from tests.sim.methods import Access, nodes_and_client
 from tests.sim.store_server import StoreFault, StoreServer
 

@@ -21,10 +21,10 @@ import trio
 from casty_trio import ClusteredActorSystem, MemberStatus
 from casty_trio.testing import SimulatedEnv
 from casty_trio.testing._simulation import NodeProgram
-from tests.fault_plans.faults import Crash, Kill, LongPause, Step
-from tests.fault_plans.observer import Invariant
-from tests.fault_plans.plan import FORMING, Plan, Swarm
-from tests.fault_plans.runner import Bench
+from tests.helpers.fault_plans.faults import Crash, Kill, LongPause, Step
+from tests.helpers.fault_plans.observer import Invariant
+from tests.helpers.fault_plans.plan import FORMING, Plan, Swarm
+from tests.helpers.fault_plans.runner import Bench
 from tests.sim.accounts import OWNERS, PORT, TYPE, AccountTraffic
 from tests.sim.memberships import system_of
 from tests.sim.store_server import TROUBLES, Caller, StoreConnection, StoreFault, StoreServer

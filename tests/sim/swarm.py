@@ -19,10 +19,10 @@ from pathlib import Path
 from typing import Any
 
 from casty_trio._cli.imports import import_object
-from tests.doc_tables import DOCS, write_between
-from tests.fault_plans.plan import Swarm
-from tests.fault_plans.runner import Report, Setup, run_plan
-from tests.run_results import describe_failure, keep, read, silence
+from tests.helpers.doc_tables import DOCS, write_between
+from tests.helpers.fault_plans.plan import Swarm
+from tests.helpers.fault_plans.runner import Report, Setup, run_plan
+from tests.helpers.run_results import describe_failure, keep, read, silence
 from tests.sim.hand_offs import HAND_OFFS, kind_of
 
 PAGE = DOCS / "reference/reliability.md"

@@ -18,9 +18,9 @@ from casty_trio._durable.engine.transactions.outcome import Outcome
 from casty_trio._durable.engine.transactions.pending_commits import PendingCommits
 from casty_trio._stores.records import StateCommit, StoredMessage
 from casty_trio._stores.sqlite.store import MemoryStore
-from tests.fault_plans.observer import InvariantError
-from tests.fault_plans.plan import Swarm
-from tests.fault_plans.runner import run_plan
+from tests.helpers.fault_plans.observer import InvariantError
+from tests.helpers.fault_plans.plan import Swarm
+from tests.helpers.fault_plans.runner import run_plan
 from tests.sim.accounts import accounts
 
 SEEDS = range(6)

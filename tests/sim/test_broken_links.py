@@ -11,7 +11,7 @@ import trio
 from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem, Entity, MemoryStore
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.cluster.membership.simulated_clusters import Cluster, cluster
-from tests.long_cases import long_after
+from tests.helpers.long_cases import long_after
 
 pytestmark = pytest.mark.extended
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.fault_plans.plan import Swarm
-from tests.fault_plans.runner import run_plan
+from tests.helpers.fault_plans.plan import Swarm
+from tests.helpers.fault_plans.runner import run_plan
 from tests.sim import planned
 from tests.sim.clustered import clustered_with_crashes
 

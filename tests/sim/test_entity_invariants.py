@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 import trio
 
-from tests.fault_plans.faults import Partition
-from tests.fault_plans.observer import Life
-from tests.fault_plans.plan import Plan
-from tests.fault_plans.runner import Bench, run_plan
+from tests.helpers.fault_plans.faults import Partition
+from tests.helpers.fault_plans.observer import Life
+from tests.helpers.fault_plans.plan import Plan
+from tests.helpers.fault_plans.runner import Bench, run_plan
 from tests.sim import entities
 from tests.sim.clustered import clustered
 from tests.sim.entities import OneInstance

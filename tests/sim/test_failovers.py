@@ -16,7 +16,7 @@ from casty_trio import Behaviors, ClusteredActorSystem, Entity, MemoryStore
 from casty_trio._actors.behaviors.projection import PersistedEvent
 from casty_trio.testing import Simulation
 from tests.cluster.membership.simulated_clusters import Cluster, cluster, run
-from tests.long_cases import long_after
+from tests.helpers.long_cases import long_after
 from tests.stores.standby import stop_replication
 
 pytestmark = pytest.mark.extended

@@ -10,10 +10,10 @@ import trio
 
 from casty_trio.errors import NodeDownedError
 from casty_trio.testing import SimulatedEnv, Simulation, simulate
-from tests.fault_plans.faults import Leave
-from tests.fault_plans.observer import Invariant, Life
-from tests.fault_plans.plan import Plan
-from tests.fault_plans.runner import Bench
+from tests.helpers.fault_plans.faults import Leave
+from tests.helpers.fault_plans.observer import Invariant, Life
+from tests.helpers.fault_plans.plan import Plan
+from tests.helpers.fault_plans.runner import Bench
 from tests.sim.clustered import clustered
 from tests.sim.hand_offs import HAND_OFFS, PARTS, STEPS, CrashAtHandOff, HandOffs, Move, draw_crashes, kind_of
 

@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from tests.fault_plans.runner import run_plan
+from tests.helpers.fault_plans.runner import run_plan
 from tests.sim.jobs import SWARM, jobs
 
 pytestmark = pytest.mark.extended

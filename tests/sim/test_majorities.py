@@ -3,9 +3,9 @@
 import pytest
 
 from casty_trio._base.interfaces.shared_data import ValueChange
-from tests.fault_plans.observer import InvariantError
-from tests.fault_plans.plan import Plan
-from tests.fault_plans.runner import run_plan
+from tests.helpers.fault_plans.observer import InvariantError
+from tests.helpers.fault_plans.plan import Plan
+from tests.helpers.fault_plans.runner import run_plan
 from tests.sim.majorities import KINDS
 from tests.sim.shared import shared
 

@@ -9,10 +9,10 @@ import trio
 
 from casty_trio.testing import SimulatedEnv, Simulation, simulate
 from casty_trio.testing._network import stall
-from tests.fault_plans.faults import Isolate, Pause
-from tests.fault_plans.observer import InvariantError
-from tests.fault_plans.plan import Plan
-from tests.fault_plans.runner import Bench, run_plan
+from tests.helpers.fault_plans.faults import Isolate, Pause
+from tests.helpers.fault_plans.observer import InvariantError
+from tests.helpers.fault_plans.plan import Plan
+from tests.helpers.fault_plans.runner import Bench, run_plan
 from tests.sim.clustered import GossipRate, clustered, sides
 from tests.sim.memberships import MembershipInvariant, ObservedView, Suspicions, system_of
 from tests.testing.stories import A, B, C, Story, assert_violation, equal_views, run_story

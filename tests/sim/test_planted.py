@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from casty_trio._cluster.membership import membership_view
-from tests.fault_plans.observer import InvariantError
+from tests.helpers.fault_plans.observer import InvariantError
 from tests.sim import planted
 from tests.sim.planted import END, PLANTED, START, Bug, Finding
 

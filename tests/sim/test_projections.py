@@ -6,11 +6,11 @@ import pytest
 
 from casty_trio._cluster.singletons.lease import LeaseHolder
 from casty_trio._durable.engine.events.projections import ProjectionRun
-from tests.fault_plans.faults import Leave
-from tests.fault_plans.observer import InvariantError
-from tests.fault_plans.plan import Plan
-from tests.fault_plans.runner import run_plan
-from tests.long_cases import long_after
+from tests.helpers.fault_plans.faults import Leave
+from tests.helpers.fault_plans.observer import InvariantError
+from tests.helpers.fault_plans.plan import Plan
+from tests.helpers.fault_plans.runner import run_plan
+from tests.helpers.long_cases import long_after
 from tests.sim.projections import SWARM, projections
 
 pytestmark = pytest.mark.extended

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from tests.fault_plans.faults import Leave
-from tests.fault_plans.plan import Plan
-from tests.fault_plans.runner import run_plan
+from tests.helpers.fault_plans.faults import Leave
+from tests.helpers.fault_plans.plan import Plan
+from tests.helpers.fault_plans.runner import run_plan
 from tests.sim.clustered import clustered
 
 pytestmark = pytest.mark.extended

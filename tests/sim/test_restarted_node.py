@@ -21,7 +21,7 @@ from casty_trio import (
     ShardEnvelope,
 )
 from casty_trio.testing import Conditions, Simulation, simulate
-from tests.long_cases import long_after
+from tests.helpers.long_cases import long_after
 from tests.sim.shop import NAME, PORT, Ctx, assert_no_message_lost, entity_request, make_client, running_tasks, small_link
 
 pytestmark = pytest.mark.extended

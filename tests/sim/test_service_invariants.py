@@ -11,10 +11,10 @@ import pytest
 from casty_trio._base.interfaces.services import Listing
 from casty_trio._client.listings import ClientListings
 from casty_trio._cluster.receptionist.registry import Registry
-from tests.fault_plans.faults import Crash, Isolate, Kill, Partition, Restart
-from tests.fault_plans.observer import InvariantError
-from tests.fault_plans.plan import Plan, Swarm
-from tests.fault_plans.runner import run_plan
+from tests.helpers.fault_plans.faults import Crash, Isolate, Kill, Partition, Restart
+from tests.helpers.fault_plans.observer import InvariantError
+from tests.helpers.fault_plans.plan import Plan, Swarm
+from tests.helpers.fault_plans.runner import run_plan
 from tests.sim.clustered import clustered, clustered_with_crashes
 
 PLAN = Plan(seed=3, nodes=3, length=10.0, calm=20.0)

@@ -12,10 +12,10 @@ import trio
 from casty_trio._cluster.singletons.placement import SingletonState
 from casty_trio._cluster.singletons.routing import SingletonRouter
 from casty_trio._cluster.singletons.singleton import SingletonManager
-from tests.fault_plans.faults import Leave
-from tests.fault_plans.observer import InvariantError, Life
-from tests.fault_plans.plan import Plan, Swarm
-from tests.fault_plans.runner import run_plan
+from tests.helpers.fault_plans.faults import Leave
+from tests.helpers.fault_plans.observer import InvariantError, Life
+from tests.helpers.fault_plans.plan import Plan, Swarm
+from tests.helpers.fault_plans.runner import run_plan
 from tests.sim.clustered import clustered, clustered_with_crashes
 from tests.sim.planned import planned
 from tests.sim.singletons import OneSingleton

@@ -9,10 +9,10 @@ import pytest
 from casty_trio import KeepLease
 from casty_trio._cluster.remote.dialer import Dialer
 from casty_trio.testing._simulation import NodeProgram
-from tests.fault_plans.faults import LongPause
-from tests.fault_plans.observer import InvariantError
-from tests.fault_plans.plan import Plan
-from tests.fault_plans.runner import Bench, run_plan
+from tests.helpers.fault_plans.faults import LongPause
+from tests.helpers.fault_plans.observer import InvariantError
+from tests.helpers.fault_plans.plan import Plan
+from tests.helpers.fault_plans.runner import Bench, run_plan
 from tests.sim.accounts import accounts
 from tests.sim.splits import SWARM, ExpiringLease, OneCluster, echoes, splits
 

@@ -6,9 +6,9 @@ import random
 
 import pytest
 
-from tests.fault_plans.faults import Partition
-from tests.fault_plans.plan import Plan
-from tests.fault_plans.runner import run_plan
+from tests.helpers.fault_plans.faults import Partition
+from tests.helpers.fault_plans.plan import Plan
+from tests.helpers.fault_plans.runner import run_plan
 from tests.sim.store_splits import (
     CHECK_TIME,
     SETTLED_AFTER,

@@ -7,10 +7,10 @@ from typing import Final
 
 import pytest
 
-from tests.fault_plans.faults import Crash, Isolate, Restart, Step
-from tests.fault_plans.plan import Plan
-from tests.fault_plans.runner import run_plan
-from tests.long_cases import long_after
+from tests.helpers.fault_plans.faults import Crash, Isolate, Restart, Step
+from tests.helpers.fault_plans.plan import Plan
+from tests.helpers.fault_plans.runner import run_plan
+from tests.helpers.long_cases import long_after
 from tests.sim.store_server import StoreFault
 from tests.sim.stored_members import SWARM, stored_members
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from casty_trio._actors.subscriptions import local_receptionist
-from tests.fault_plans.faults import Leave
-from tests.fault_plans.observer import InvariantError
-from tests.fault_plans.plan import Plan
-from tests.fault_plans.runner import run_plan
+from tests.helpers.fault_plans.faults import Leave
+from tests.helpers.fault_plans.observer import InvariantError
+from tests.helpers.fault_plans.plan import Plan
+from tests.helpers.fault_plans.runner import run_plan
 from tests.sim.clustered import clustered
 
 LEAVE = Leave(at=10.0, node="node-1", seconds=5.0)

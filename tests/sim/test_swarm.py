@@ -10,8 +10,8 @@ import pytest
 import trio
 
 from casty_trio.testing import SimulatedEnv
-from tests import run_results
-from tests.fault_plans.runner import Bench
+from tests.helpers import run_results
+from tests.helpers.fault_plans.runner import Bench
 from tests.sim import swarm
 
 HERE = "tests.sim.test_swarm"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.fault_plans.runner import run_plan
+from tests.helpers.fault_plans.runner import run_plan
 from tests.sim.workflows import SWARM, workflows
 
 pytestmark = pytest.mark.extended

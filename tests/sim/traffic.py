@@ -20,8 +20,8 @@ from casty_trio._base.interfaces.events import Terminated
 from casty_trio._base.refs.ref import ActorRef
 from casty_trio._node.system import ClusteredActorSystem
 from casty_trio.errors import AskError, AskTimeoutError, EncodeError, ReplyNotSentError
-from tests.fault_plans.observer import Invariant, Life
-from tests.internals import node_of
+from tests.helpers.fault_plans.observer import Invariant, Life
+from tests.helpers.internals import node_of
 from tests.sim.invariants import (
     PROMPT,
     AsksEnd,
@@ -35,7 +35,7 @@ from tests.sim.invariants import (
 )
 
 if TYPE_CHECKING:
-    from tests.fault_plans.runner import Bench
+    from tests.helpers.fault_plans.runner import Bench
 
 __all__ = ["MESSAGES", "Traffic", "TrafficNote", "TrafficQuestion", "TrafficResult"]
 

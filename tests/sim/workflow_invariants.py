@@ -16,7 +16,7 @@ from casty_trio._workflows.worker.phase_transitions import CRASHED
 from casty_trio.errors import CircularAskError, KeyReusedError, StaleOwnerError
 from casty_trio.events import ActorFailed, Event
 from casty_trio.testing._simulation import WALL_TIME_AT_START
-from tests.fault_plans.observer import Invariant, Life
+from tests.helpers.fault_plans.observer import Invariant, Life
 from tests.sim.method_invariants import decode
 from tests.sim.store_server import StoreServer
 from tests.sim.tills import PlannedBugError

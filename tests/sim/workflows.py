@@ -18,10 +18,10 @@ import trio
 from casty_trio import AskError, AwaitedWorkflowCancelledError, ClusteredActorSystem, StepFailedError
 from casty_trio.errors import WorkflowEndedError, WorkflowPausedError
 from casty_trio.testing._simulation import NodeProgram
-from tests.fault_plans import faults
-from tests.fault_plans.observer import Invariant
-from tests.fault_plans.plan import Plan
-from tests.fault_plans.runner import Bench
+from tests.helpers.fault_plans import faults
+from tests.helpers.fault_plans.observer import Invariant
+from tests.helpers.fault_plans.plan import Plan
+from tests.helpers.fault_plans.runner import Bench
 from tests.sim.methods import KINDS, Access, MethodSwarm, nodes_and_client
 from tests.sim.store_server import Caller, StoreServer
 from tests.sim.trips import CANCELLED, DESKS, FAILED, Desk, Note, Observation, Trip, count_of

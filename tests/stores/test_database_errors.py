@@ -16,7 +16,7 @@ from casty_trio._stores.records import StateClaim, StateCommit, StoredMessage
 from casty_trio._stores.state_store import StateStore
 from casty_trio._wire.serialization.stored.state_codec import encode
 from casty_trio.events import DeadLetter
-from tests.event_loops import long_on_asyncio
+from tests.helpers.event_loops import long_on_asyncio
 from tests.stores.postgres import new_database, query
 
 pytestmark = [pytest.mark.anyio, long_on_asyncio]

@@ -23,7 +23,7 @@ from casty_trio._stores.records import StateClaim, StateCommit, StoredMessage, S
 from casty_trio._stores.runs.records import CommandResult, RunCommand
 from casty_trio.leases import PostgresLease
 from tests.cluster.remote.nodes import until
-from tests.event_loops import long_on_asyncio
+from tests.helpers.event_loops import long_on_asyncio
 from tests.stores.conformance import check_state_store
 from tests.stores.postgres import crash, new_database, pgbouncer, query, shared_server, with_standby
 

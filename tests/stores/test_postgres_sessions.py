@@ -16,7 +16,7 @@ import trustme
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from casty_trio import ClusteredActorSystem, Entity, PostgresStore
-from tests.event_loops import long_on_asyncio
+from tests.helpers.event_loops import long_on_asyncio
 from tests.stores.postgres import new_database, query
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow, long_on_asyncio]

@@ -17,7 +17,7 @@ from casty_trio._stores.sqlite import mounts
 from casty_trio.errors import SettingsError
 from casty_trio.sql import Outbox
 from tests.durable.engine.accounts import Balance, account, deposit
-from tests.long_cases import long_after
+from tests.helpers.long_cases import long_after
 
 pytestmark = pytest.mark.anyio
 

@@ -26,7 +26,7 @@ from casty_trio._stores.sqlite import store as sqlite_store
 from casty_trio._stores.sqlite.store import Database
 from casty_trio._stores.state_index import StatePage, StateQuery, UnindexedState, entries
 from casty_trio.errors import SettingsError
-from tests.event_loops import run
+from tests.helpers.event_loops import run
 from tests.stores.conformance import check_state_store
 from tests.stores.postgres import new_database
 

@@ -7,7 +7,7 @@ from math import inf
 from casty_trio import ClusteredActorSystem
 from casty_trio.testing import SimulatedEnv
 from casty_trio.testing._simulation import NodeProgram
-from tests.fault_plans.runner import Bench
+from tests.helpers.fault_plans.runner import Bench
 from tests.sim.memberships import Suspicions
 from tests.sim.traffic import MESSAGES, Traffic
 

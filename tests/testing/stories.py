@@ -10,9 +10,9 @@ import trio
 
 from casty_trio import ActorSystem
 from casty_trio.testing import SimulatedEnv, Simulation, simulate
-from tests.fault_plans.observer import InvariantError
-from tests.fault_plans.plan import Plan
-from tests.fault_plans.runner import Bench
+from tests.helpers.fault_plans.observer import InvariantError
+from tests.helpers.fault_plans.plan import Plan
+from tests.helpers.fault_plans.runner import Bench
 from tests.sim.memberships import MembershipInvariant, ObservedView
 
 A, B, C = "node-1", "node-2", "node-3"

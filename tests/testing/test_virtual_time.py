@@ -10,7 +10,7 @@ from trio.testing import MockClock
 
 from casty_trio import UsageError
 from casty_trio.testing import virtual_time, wait_all_tasks_blocked
-from tests.event_loops import run
+from tests.helpers.event_loops import run
 
 pytestmark = pytest.mark.anyio
 

@@ -22,7 +22,7 @@ from trio.testing import MockClock
 from casty_trio import ClusteredActorSystem, Entity, SettingsError, web
 from casty_trio.errors import WorkflowPausedError
 from casty_trio.testing import ActorFailures, TestSystem
-from tests.workflows.jobs import Approval, Job, Office, Script, decline, fail, open_office, wait_for_approval
+from tests.workflows.office import Approval, Job, Office, Script, decline, fail, open_office, wait_for_approval
 
 pytestmark = [pytest.mark.anyio, pytest.mark.extended]
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Page, expect
 
-from tests.browser import page as page
+from tests.helpers.browser import page as page
 from tests.web.server import Server, uvicorn
 
 pytestmark = [pytest.mark.slow, pytest.mark.servers]

@@ -5,7 +5,7 @@ from trio.testing import MockClock
 
 from casty_trio.errors import WorkflowPausedError
 from casty_trio.testing import ActorFailures, TestSystem
-from tests.workflows.jobs import Office, Plan
+from tests.workflows.office import Office, Plan
 
 
 @pytest.fixture

@@ -15,9 +15,9 @@ from casty_trio.errors import (
     UnknownWorkflowError,
 )
 from casty_trio.testing import TestSystem
-from tests.event_loops import long_on_asyncio
-from tests.long_cases import long_after
-from tests.workflows.jobs import (
+from tests.helpers.event_loops import long_on_asyncio
+from tests.helpers.long_cases import long_after
+from tests.workflows.office import (
     DAY,
     HOUR,
     Approval,

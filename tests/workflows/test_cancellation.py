@@ -12,9 +12,9 @@ from casty_trio import (
     AwaitedWorkflowCancelledError,
     WorkflowCancelled,
 )
-from tests.event_loops import long_on_asyncio
-from tests.long_cases import long_after
-from tests.workflows.jobs import (
+from tests.helpers.event_loops import long_on_asyncio
+from tests.helpers.long_cases import long_after
+from tests.workflows.office import (
     DAY,
     Job,
     Office,

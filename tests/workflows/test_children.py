@@ -10,9 +10,9 @@ import pytest
 
 from casty_trio import AwaitedWorkflowCancelledError, WorkflowCancelled, WorkflowHandle
 from casty_trio.errors import WorkflowExistsError
-from tests.event_loops import long_on_asyncio
+from tests.helpers.event_loops import long_on_asyncio
 from tests.typing.workflows import Delivery, Parcel, Shipping
-from tests.workflows.jobs import (
+from tests.workflows.office import (
     DAY,
     Approval,
     DeclinedError,

@@ -11,8 +11,8 @@ import anyio
 import pytest
 
 from casty_trio import WorkflowCancelled
-from tests.event_loops import long_on_asyncio
-from tests.workflows.jobs import DAY, DeclinedError, Job, Office, Script, decline, hang, take_a_while, wait_for_approval
+from tests.helpers.event_loops import long_on_asyncio
+from tests.workflows.office import DAY, DeclinedError, Job, Office, Script, decline, hang, take_a_while, wait_for_approval
 
 pytestmark = [pytest.mark.anyio, long_on_asyncio, pytest.mark.extended]
 

@@ -19,7 +19,7 @@ from casty_trio.errors import (
 )
 from casty_trio.testing import Simulation
 from tests.cluster.membership.simulated_clusters import NAME, PORT, cluster, run
-from tests.workflows.jobs import (
+from tests.workflows.office import (
     Job,
     Plan,
     result_of,

@@ -13,8 +13,8 @@ import pytest
 
 from casty_trio import ClusteredActorSystem, Workflow
 from casty_trio.testing import TestSystem
-from tests.event_loops import long_on_asyncio
-from tests.workflows.jobs import (
+from tests.helpers.event_loops import long_on_asyncio
+from tests.workflows.office import (
     DAY,
     HOUR,
     Approval,

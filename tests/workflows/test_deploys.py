@@ -19,9 +19,9 @@ from casty_trio import (
 )
 from casty_trio.errors import WorkflowPausedError
 from casty_trio.testing import ActorFailures, TestSystem
-from tests.event_loops import long_on_asyncio
-from tests.long_cases import long_after
-from tests.workflows.jobs import (
+from tests.helpers.event_loops import long_on_asyncio
+from tests.helpers.long_cases import long_after
+from tests.workflows.office import (
     DAY,
     HOUR,
     Approval,

@@ -9,8 +9,8 @@ import anyio
 import pytest
 
 from casty_trio._cli.entity_details import entity_lines
-from tests.event_loops import long_on_asyncio
-from tests.workflows.jobs import (
+from tests.helpers.event_loops import long_on_asyncio
+from tests.workflows.office import (
     DAY,
     HOUR,
     Approval,

@@ -9,7 +9,7 @@ from casty_trio import ClusterClient, Entity, UsageError, Workflow, step
 from casty_trio._cli.imports import import_object
 from casty_trio.errors import ConnectError, WorkflowPausedError
 from casty_trio.testing import TestSystem
-from tests.event_loops import only_on_trio
+from tests.helpers.event_loops import only_on_trio
 
 pytestmark = pytest.mark.anyio
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import anyio
 import pytest
 
-from tests.event_loops import long_on_asyncio
-from tests.workflows.jobs import (
+from tests.helpers.event_loops import long_on_asyncio
+from tests.workflows.office import (
     Approval,
     DeclinedError,
     Job,

@@ -19,7 +19,7 @@ from trio.testing import MockClock
 from casty_trio import ApplicationError, Backoff, Workflow, WorkflowHandle, current_workflow, step
 from casty_trio.errors import WorkflowExistsError, WorkflowPausedError
 from casty_trio.testing import ActorFailures, TestSystem
-from tests.event_loops import long_on_asyncio
+from tests.helpers.event_loops import long_on_asyncio
 
 pytestmark = [pytest.mark.anyio, long_on_asyncio, pytest.mark.extended]
 

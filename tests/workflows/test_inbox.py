@@ -16,7 +16,7 @@ from casty_trio._workflows.worker.store_clock import StoreClock
 from casty_trio.errors import WorkflowInboxFullError, WorkflowPausedError
 from tests.node.monitoring.test_jobs import problems
 from tests.stores.postgres import new_database
-from tests.workflows.jobs import Office, result_of
+from tests.workflows.office import Office, result_of
 
 pytestmark = [pytest.mark.anyio, pytest.mark.extended]
 

@@ -22,8 +22,19 @@ from casty_trio.errors import (
     WorkflowPausedError,
 )
 from casty_trio.testing import TestSystem
-from tests.event_loops import long_on_asyncio, only_on_trio
-from tests.workflows.jobs import DAY, Approval, Job, Ledger, Office, Plan, Script, result_of, take_a_while, wait_for_approval
+from tests.helpers.event_loops import long_on_asyncio, only_on_trio
+from tests.workflows.office import (
+    DAY,
+    Approval,
+    Job,
+    Ledger,
+    Office,
+    Plan,
+    Script,
+    result_of,
+    take_a_while,
+    wait_for_approval,
+)
 from tests.workflows.worker.chores import Tally
 
 pytestmark = [pytest.mark.anyio, pytest.mark.extended]

@@ -9,8 +9,8 @@ import anyio
 import pytest
 
 from casty_trio import ApplicationError, StepFailedError, WorkflowCancelled
-from tests.event_loops import long_on_asyncio
-from tests.workflows.jobs import DAY, Approval, DeclinedError, Job, Office, Script, decline, result_of, wait_for_approval
+from tests.helpers.event_loops import long_on_asyncio
+from tests.workflows.office import DAY, Approval, DeclinedError, Job, Office, Script, decline, result_of, wait_for_approval
 
 pytestmark = [pytest.mark.anyio, long_on_asyncio, pytest.mark.extended]
 

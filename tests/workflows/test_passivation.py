@@ -10,9 +10,9 @@ import pytest
 from trio.testing import MockClock
 
 from casty_trio import MemoryStore
-from tests.event_loops import long_on_asyncio
-from tests.long_cases import long_after
-from tests.workflows.jobs import (
+from tests.helpers.event_loops import long_on_asyncio
+from tests.helpers.long_cases import long_after
+from tests.workflows.office import (
     DAY,
     Approval,
     DeclinedError,

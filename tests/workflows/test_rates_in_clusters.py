@@ -13,7 +13,7 @@ from casty_trio import ClusteredActorSystem, MemoryStore, Rate
 from casty_trio.settings import WorkflowSettings
 from casty_trio.testing import Conditions, Simulation
 from tests.cluster.membership.simulated_clusters import Cluster, cluster, run
-from tests.long_cases import long_after
+from tests.helpers.long_cases import long_after
 from tests.workflows.limited import DAY, Calls, Service, busiest_window
 
 NODES = ("n1", "n2", "n3")

@@ -15,8 +15,8 @@ from pydantic import SecretStr
 from casty_trio import Workflow, message, step
 from casty_trio.errors import WorkflowPausedError
 from casty_trio.testing import ActorFailures, TestSystem
-from tests.event_loops import long_on_asyncio
-from tests.workflows.jobs import HOUR, Approval, Job, Office, Rejection, Script, wait_for_approval
+from tests.helpers.event_loops import long_on_asyncio
+from tests.workflows.office import HOUR, Approval, Job, Office, Rejection, Script, wait_for_approval
 
 pytestmark = [pytest.mark.anyio, long_on_asyncio]
 

@@ -18,9 +18,9 @@ from casty_trio.errors import (
     UnknownWorkflowError,
     WorkflowEndedError,
 )
-from tests.event_loops import long_on_asyncio
+from tests.helpers.event_loops import long_on_asyncio
 from tests.stores.postgres import new_database
-from tests.workflows.jobs import (
+from tests.workflows.office import (
     DAY,
     HOUR,
     Approval,

@@ -11,7 +11,7 @@ import anyio
 import pytest
 
 from casty_trio import ClusteredActorSystem, MemoryStore
-from tests.workflows.jobs import Job, Office, Plan, result_of
+from tests.workflows.office import Job, Office, Plan, result_of
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]
 

@@ -4,7 +4,7 @@ import pytest
 
 from casty_trio import UsageError
 from casty_trio.testing import TestSystem
-from tests.workflows.jobs import Job, Plan
+from tests.workflows.office import Job, Plan
 
 pytestmark = pytest.mark.anyio
 

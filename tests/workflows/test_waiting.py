@@ -11,9 +11,9 @@ import anyio
 import pytest
 
 from casty_trio.errors import WorkflowEndedError
-from tests.event_loops import long_on_asyncio
-from tests.long_cases import long_after
-from tests.workflows.jobs import (
+from tests.helpers.event_loops import long_on_asyncio
+from tests.helpers.long_cases import long_after
+from tests.workflows.office import (
     DAY,
     HOUR,
     Approval,

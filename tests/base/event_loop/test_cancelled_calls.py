@@ -15,7 +15,7 @@ from casty_trio._wire.transport.frames import FrameKind
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx
-from tests.event_loops import only_on_asyncio
+from tests.helpers.event_loops import only_on_asyncio
 from tests.wire.transport.streams import running_links
 
 pytestmark = [pytest.mark.anyio, only_on_asyncio]

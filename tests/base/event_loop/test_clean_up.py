@@ -32,7 +32,7 @@ from casty_trio.settings import ActorSettings, SingletonSettings
 from casty_trio.testing import TestSystem
 from tests.actors.helpers import Ctx
 from tests.durable.engine.tills import Sold, sell, till
-from tests.event_loops import only_on_asyncio, only_on_trio
+from tests.helpers.event_loops import only_on_asyncio, only_on_trio
 from tests.stores.postgres import new_database
 
 pytestmark = pytest.mark.anyio

@@ -10,7 +10,7 @@ import pytest
 from casty_trio import ActorRef, ActorSystem, Behavior, Behaviors, ClusterClient, ClusteredActorSystem
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Get, counter
-from tests.event_loops import only_on_asyncio
+from tests.helpers.event_loops import only_on_asyncio
 
 assert sys.version_info >= (3, 12)  # for mypy
 pytestmark = [pytest.mark.anyio, only_on_asyncio]

@@ -22,7 +22,7 @@ from fastapi import FastAPI
 from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors, ClusteredActorSystem
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Get
-from tests.event_loops import only_on_asyncio
+from tests.helpers.event_loops import only_on_asyncio
 from tests.stores.postgres import new_database
 
 pytestmark = [pytest.mark.anyio, only_on_asyncio, pytest.mark.slow]

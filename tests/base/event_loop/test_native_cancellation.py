@@ -15,7 +15,7 @@ from casty_trio._base.errors import SelfAskError
 from casty_trio.errors import ActorFailedError
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Get, counter
-from tests.event_loops import only_on_asyncio
+from tests.helpers.event_loops import only_on_asyncio
 
 pytestmark = [pytest.mark.anyio, only_on_asyncio, pytest.mark.usefixtures("autojump_clock")]
 

@@ -22,9 +22,9 @@ from pathlib import Path
 from statistics import median
 from typing import Final, TypeAlias
 
-from tests import run_results
 from tests.cluster.membership.member_model import MemberCluster
-from tests.doc_tables import DOCS, write_between
+from tests.helpers import run_results
+from tests.helpers.doc_tables import DOCS, write_between
 
 SIZES: Final = (5, 20, 50)
 LIMIT: Final = 300.0

@@ -14,7 +14,7 @@ from itertools import product
 from typing import Final
 
 from tests.cluster.membership.detector_model import Cluster
-from tests.doc_tables import DOCS, write_between
+from tests.helpers.doc_tables import DOCS, write_between
 
 PAGE: Final = DOCS / "reference/reliability.md"
 START: Final = (

@@ -10,7 +10,7 @@ import trio
 
 from casty_trio import ClusteredActorSystem, Env, MemberStatus
 from casty_trio.testing import Conditions, Simulation, simulate
-from tests.internals import runtime_of
+from tests.helpers.internals import runtime_of
 
 NAME = "shop"
 PORT = 2_000

@@ -28,7 +28,7 @@ from casty_trio.events import (
 from casty_trio.testing import Conditions, Simulation
 from tests.cluster.membership.simulated_clusters import cluster, run
 from tests.cluster.remote.nodes import sink
-from tests.fault_plans.observer import EventRef
+from tests.helpers.fault_plans.observer import EventRef
 from tests.sim.shop import cart
 
 pytestmark = pytest.mark.extended

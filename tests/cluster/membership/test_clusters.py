@@ -25,7 +25,7 @@ from casty_trio.errors import SystemClosedError, WaitTimeoutError
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Conditions, Simulation
 from tests.cluster.membership.simulated_clusters import PORT, cluster, run
-from tests.internals import member_of, membership_statistics, runtime_of
+from tests.helpers.internals import member_of, membership_statistics, runtime_of
 from tests.sim.shop import Late, Msg, Put, cart, request
 
 

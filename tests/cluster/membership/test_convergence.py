@@ -10,7 +10,7 @@ from casty_trio import MemberStatus
 from tests.cluster.membership import convergence, detector_figures
 from tests.cluster.membership.convergence import END, FAULTS, PAGE, START, measure
 from tests.cluster.membership.member_model import MemberCluster
-from tests.long_cases import long_after
+from tests.helpers.long_cases import long_after
 
 BOUND = 20.0
 """The limit for five nodes in seconds; docs/reference/reliability.md explains it."""

@@ -22,10 +22,10 @@ from casty_trio import (
 from casty_trio.events import MemberRemoved
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Conditions, Simulation
-from tests.cancelled_nursery import fail_when_cancelled
 from tests.cluster.membership.simulated_clusters import cluster, run
 from tests.cluster.remote.nodes import sink
-from tests.internals import is_downed, member_of, node_of, runtime_of
+from tests.helpers.cancelled_nursery import fail_when_cancelled
+from tests.helpers.internals import is_downed, member_of, node_of, runtime_of
 
 pytestmark = pytest.mark.extended
 

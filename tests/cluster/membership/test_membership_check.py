@@ -13,7 +13,7 @@ from casty_trio._cluster.membership.split_brain_strategies import Decision, Down
 from casty_trio.settings import ClusterSettings, DetectorSettings, LinkSettings
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.cluster.membership.simulated_clusters import Cluster, cluster
-from tests.internals import is_downed, member_of, runtime_of
+from tests.helpers.internals import is_downed, member_of, runtime_of
 
 pytestmark = pytest.mark.extended
 

@@ -9,7 +9,7 @@ from casty_trio._wire.transport.frames import FrameKind
 from casty_trio.errors import WaitTimeoutError
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.remote.bad_peers import linked
-from tests.internals import runtime_of
+from tests.helpers.internals import runtime_of
 from tests.sim.shop import NAME, PORT, cart, make_node
 
 

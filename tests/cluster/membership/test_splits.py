@@ -29,7 +29,7 @@ from casty_trio._cluster.membership.member_table import MemberChange
 from casty_trio.errors import StaleOwnerError
 from casty_trio.testing import Simulation
 from tests.cluster.membership.simulated_clusters import PORT, Cluster, cluster, run
-from tests.long_cases import long_after
+from tests.helpers.long_cases import long_after
 from tests.sim.splits import ExpiringLease, KeepBoth
 
 pytestmark = pytest.mark.extended

@@ -13,8 +13,8 @@ from casty_trio import Behaviors, ClusterClient, ClusteredActorSystem, NodeDowne
 from casty_trio.testing import Simulation
 from tests.cluster.membership.simulated_clusters import NAME, PORT, cluster, run
 from tests.cluster.remote.nodes import sink
-from tests.internals import access_statistics
-from tests.long_cases import long_after
+from tests.helpers.internals import access_statistics
+from tests.helpers.long_cases import long_after
 
 pytestmark = pytest.mark.extended
 

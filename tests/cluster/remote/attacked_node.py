@@ -9,7 +9,7 @@ import anyio
 
 from casty_trio import ClusteredActorSystem
 from casty_trio._cli.node.event_loops import run_on
-from tests.internals import access_statistics
+from tests.helpers.internals import access_statistics
 from tests.sim.shop import NAME, open_shop
 
 

@@ -14,7 +14,7 @@ from casty_trio._cluster.remote.peers import Peer
 from casty_trio.events import Event
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Simulation
-from tests.internals import node_of
+from tests.helpers.internals import node_of
 from tests.sim.shop import NAME, PORT, Fail, Fill, GetAll, Ignore, Late, Leave, Msg, Name, Put, make_node
 
 __all__ = ["Fail", "Fill", "GetAll", "Ignore", "Late", "Leave", "Msg", "Name", "Put"]

@@ -23,7 +23,7 @@ from casty_trio.errors import HandshakeError, OverloadedError, SettingsError
 from casty_trio.settings import AccessSettings, LinkSettings
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.cluster.remote.bad_peers import dial, linked
-from tests.internals import access_statistics, node_of
+from tests.helpers.internals import access_statistics, node_of
 from tests.sim.shop import NAME, PORT, Fill, GetAll, Ignore, Put, carts_of, entity_request, make_client, make_node, open_shop
 from tests.wire.transport.sessions import client_identity
 

@@ -25,7 +25,7 @@ from tests.cluster.remote.nodes import (
     uri,
     watcher,
 )
-from tests.internals import node_of, peer_statistics, runtime_of
+from tests.helpers.internals import node_of, peer_statistics, runtime_of
 from tests.sim.shop import (
     NAME,
     PORT,

@@ -12,9 +12,9 @@ from casty_trio._base.errors import LinkClosedError
 from casty_trio.events import LinkLost
 from casty_trio.testing import Conditions, SimulatedEnv, Simulation, simulate
 from tests.cluster.remote.nodes import Note, collect_events, create_node, peer_of, running_nodes, sink, until, uri, watcher
-from tests.fault_plans.observer import EventRef
-from tests.internals import node_of
-from tests.long_cases import long_after
+from tests.helpers.fault_plans.observer import EventRef
+from tests.helpers.internals import node_of
+from tests.helpers.long_cases import long_after
 from tests.sim.shop import GetAll, Put, cart, request, running_tasks
 from tests.sim.steps import assert_nothing_is_left
 

@@ -22,9 +22,9 @@ from casty_trio.errors import HandshakeError, SettingsError, SystemClosedError
 from casty_trio.settings import ActorSettings, LinkSettings
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.remote.bad_peers import dial
-from tests.internals import node_of
-from tests.long_cases import long_after
-from tests.run_program import run_program
+from tests.helpers.internals import node_of
+from tests.helpers.long_cases import long_after
+from tests.helpers.run_program import run_program
 from tests.sim.shop import (
     NAME,
     PORT,

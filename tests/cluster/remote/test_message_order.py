@@ -26,7 +26,7 @@ from tests.cluster.remote.nodes import (
     until,
     uri,
 )
-from tests.internals import node_of, peer_statistics, runtime_of
+from tests.helpers.internals import node_of, peer_statistics, runtime_of
 from tests.sim.shop import Host, assert_no_message_lost, running_tasks, small_link
 
 BATCH = 20

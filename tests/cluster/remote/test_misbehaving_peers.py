@@ -28,7 +28,7 @@ from casty_trio.settings import AccessSettings, LinkSettings
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.cluster.remote.bad_peers import dial, ended, linked
 from tests.cluster.remote.nodes import Hand, running_nodes, until, uri, watcher
-from tests.internals import node_of, protocol_errors, runtime_of
+from tests.helpers.internals import node_of, protocol_errors, runtime_of
 from tests.sim.shop import (
     NAME,
     PORT,

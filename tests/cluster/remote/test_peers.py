@@ -20,7 +20,7 @@ from casty_trio.settings import LinkSettings
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.remote.bad_peers import linked
 from tests.cluster.remote.nodes import Hand, Note, collect_events, peer_of, running_nodes, sink, until, uri, watcher
-from tests.internals import node_of, protocol_errors, runtime_of
+from tests.helpers.internals import node_of, protocol_errors, runtime_of
 from tests.sim.shop import NAME, PORT, GetAll, Ignore, Late, Put, cart, open_shop, request
 
 

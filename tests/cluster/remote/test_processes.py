@@ -22,8 +22,8 @@ from casty_trio.errors import NodeGoneError
 from casty_trio.events import DeadLetter, Event, LinkLost
 from tests.cluster.remote.child import LINK
 from tests.cluster.remote.nodes import Messages, Note, watcher
-from tests.event_loops import long_on_asyncio
-from tests.fault_proxy import FaultProxy, fault_proxy
+from tests.helpers.event_loops import long_on_asyncio
+from tests.helpers.fault_proxy import FaultProxy, fault_proxy
 from tests.sim.shop import NAME, GetAll, Ignore, request
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow, long_on_asyncio]

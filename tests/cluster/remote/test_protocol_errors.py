@@ -11,7 +11,7 @@ from casty_trio import ClusterClient, ClusteredActorSystem
 from casty_trio._wire.transport.frames import FrameKind
 from casty_trio._wire.transport.session import HANDSHAKING, Session, SessionState
 from casty_trio.settings import LinkSettings
-from tests.internals import protocol_errors
+from tests.helpers.internals import protocol_errors
 from tests.sim.shop import NAME, GetAll, carts_of, entity_request, open_shop
 from tests.wire.transport.sessions import client_identity
 

@@ -28,7 +28,7 @@ from casty_trio.events import DeadLetter
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.cluster.remote.nodes import collect_events, create_node, peer_of, quick_link, running_nodes, until, uri
-from tests.internals import node_of, peer_statistics
+from tests.helpers.internals import node_of, peer_statistics
 from tests.sim.shop import Fail, GetAll, Host, Ignore, Late, Leave, Put, cart, make_node, request
 
 ONE_WAY = 0.001

@@ -34,8 +34,8 @@ from tests.cluster.remote.nodes import (
     uri,
     watcher,
 )
-from tests.internals import node_of, peer_statistics, runtime_of
-from tests.long_cases import long_after
+from tests.helpers.internals import node_of, peer_statistics, runtime_of
+from tests.helpers.long_cases import long_after
 from tests.sim.shop import NAME, PORT, Fail, GetAll, Host, Leave, Put, cart, request, small_link
 
 pytestmark = pytest.mark.extended

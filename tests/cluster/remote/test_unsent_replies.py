@@ -29,7 +29,7 @@ from casty_trio.events import DeadLetter, MessageDropped
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.cluster.remote.nodes import Hand, collect_events, running_nodes, until, uri
-from tests.internals import node_of, peer_statistics
+from tests.helpers.internals import node_of, peer_statistics
 from tests.sim.shop import (
     PORT,
     SHARDS,

@@ -10,7 +10,7 @@ import trio
 from casty_trio import ActorRef, ClusteredActorSystem
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.cluster.remote.nodes import Note, create_node, quick_link, running_nodes, sink, until, uri
-from tests.internals import node_of, peer_statistics
+from tests.helpers.internals import node_of, peer_statistics
 from tests.sim.shop import GetAll, Put, cart, request, running_tasks
 
 pytestmark = pytest.mark.extended

@@ -15,7 +15,7 @@ from tests.cluster.membership.chaos import child
 from tests.cluster.membership.chaos.processes import processes
 from tests.cluster.membership.simulated_clusters import NAME, PORT, cluster, run
 from tests.cluster.rolling.workload import Load, Work, spawn_actors
-from tests.long_cases import long_after
+from tests.helpers.long_cases import long_after
 
 NODES = ("n1", "n2", "n3")
 JOINING = "n4"

@@ -10,7 +10,7 @@ import trio
 
 from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem
 from casty_trio.settings import LinkSettings
-from tests.internals import entity_home
+from tests.helpers.internals import entity_home
 
 SHARDS = 12
 IDS = [f"e{number}" for number in range(40)]

@@ -8,7 +8,7 @@ import pytest
 
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.sharding.nodes import Program, Runner
-from tests.internals import node_of
+from tests.helpers.internals import node_of
 from tests.sim.shop import make_node, open_shop
 
 

@@ -15,7 +15,7 @@ from casty_trio.testing import Simulation
 from tests.cluster.membership.simulated_clusters import Cluster, cluster
 from tests.cluster.sharding.recorded_entities import Diary, Msg, Record
 from tests.cluster.sharding.stores import FaultyStore
-from tests.internals import services_of
+from tests.helpers.internals import services_of
 
 SHARDS = 8
 IDS = [f"{number}" for number in range(40)]

@@ -11,7 +11,7 @@ import trio
 from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem, Terminated
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.membership.simulated_clusters import Cluster, cluster
-from tests.internals import shard_homes
+from tests.helpers.internals import shard_homes
 from tests.sim.shop import Carts, Ctx, GetAll, Msg, Put
 
 Scenario = Callable[[Cluster], Awaitable[None]]

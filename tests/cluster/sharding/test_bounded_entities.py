@@ -34,7 +34,7 @@ from casty_trio._cluster.sharding.send_windows import FIRST_CREDIT
 from casty_trio.settings import LinkSettings, ReceptionistSettings
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.cluster.membership.simulated_clusters import PORT, Cluster, cluster
-from tests.internals import message_counts
+from tests.helpers.internals import message_counts
 from tests.sim.shop import NAME, make_client, make_node
 
 pytestmark = pytest.mark.extended

@@ -11,7 +11,7 @@ from casty_trio import ActorFailedError, ActorRef, Behavior, Behaviors, Clustere
 from casty_trio.errors import EncodeError, MessageTooLargeError, ReplyNotSentError, UnsupportedTypeError
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.sharding.nodes import Program
-from tests.internals import message_counts, node_of
+from tests.helpers.internals import message_counts, node_of
 from tests.sim.shop import Carts, Ctx, Fill, GetAll, entity_request, make_node, open_shop, small_link
 
 

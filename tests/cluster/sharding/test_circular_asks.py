@@ -15,7 +15,7 @@ from casty_trio._cluster.remote.circular_asks import CircularAskDetector
 from casty_trio.errors import CircularAskError
 from casty_trio.testing import Simulation
 from tests.cluster.membership.simulated_clusters import NAME, PORT, Cluster, cluster, run
-from tests.internals import entity_home
+from tests.helpers.internals import entity_home
 
 pytestmark = pytest.mark.extended
 

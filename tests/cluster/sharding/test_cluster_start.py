@@ -25,8 +25,8 @@ from casty_trio import (
 )
 from tests.cluster.membership.simulated_clusters import Cluster
 from tests.cluster.sharding.several_nodes import IDS, run_cluster
-from tests.internals import entity_home, shard_homes
-from tests.long_cases import long_after
+from tests.helpers.internals import entity_home, shard_homes
+from tests.helpers.long_cases import long_after
 from tests.sim.shop import Carts, GetAll, Msg, Put, entity_request, make_client
 
 pytestmark = pytest.mark.extended

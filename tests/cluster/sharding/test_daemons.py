@@ -31,7 +31,7 @@ from casty_trio.errors import SettingsError, UnsupportedTypeError
 from casty_trio.settings import EntitySettings
 from casty_trio.testing import Simulation
 from tests.cluster.membership.simulated_clusters import PORT, Cluster, cluster, run
-from tests.internals import shard_homes
+from tests.helpers.internals import shard_homes
 from tests.sim.shop import assert_no_message_lost, make_client
 
 pytestmark = pytest.mark.extended

@@ -16,7 +16,7 @@ from casty_trio.settings import LinkSettings
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.membership.simulated_clusters import Cluster, cluster
 from tests.cluster.sharding.several_nodes import Log, recorded_carts, recording
-from tests.long_cases import long_after
+from tests.helpers.long_cases import long_after
 from tests.sim.shop import Carts, GetAll, Put, entity_request
 
 pytestmark = pytest.mark.extended

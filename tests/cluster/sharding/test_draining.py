@@ -17,7 +17,7 @@ from casty_trio._cluster.sharding.entities.local_shards import LocalShards
 from casty_trio._cluster.sharding.held_messages import EntityMessage
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.sharding.recorded_entities import Close, Diary, GetActorNumber, Msg, Record
-from tests.internals import services_of
+from tests.helpers.internals import services_of
 from tests.sim.shop import assert_no_message_lost, make_node
 
 pytestmark = pytest.mark.extended

@@ -32,7 +32,7 @@ from casty_trio.testing import Simulation, simulate
 from tests.actors.helpers import kept_cancellation
 from tests.cluster.sharding.nodes import Runner
 from tests.cluster.sharding.several_nodes import collect_events
-from tests.internals import message_counts, region_state, shard_homes
+from tests.helpers.internals import message_counts, region_state, shard_homes
 from tests.sim.shop import (
     SHARDS,
     Carts,

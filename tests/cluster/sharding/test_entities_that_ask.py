@@ -33,7 +33,7 @@ from casty_trio.testing import Conditions
 from tests.cluster.membership.simulated_clusters import PORT, Cluster
 from tests.cluster.sharding.asking_entities import IDS, SHARDS, SMALL, Note, Received, Work, ids_on, opener, work
 from tests.cluster.sharding.several_nodes import collect_events, run_cluster
-from tests.internals import region_state, shard_homes
+from tests.helpers.internals import region_state, shard_homes
 from tests.sim.shop import entity_request, make_client, request
 
 pytestmark = pytest.mark.extended

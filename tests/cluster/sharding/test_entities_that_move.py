@@ -11,7 +11,7 @@ from casty_trio import ActorRef, Behaviors, ClusteredActorSystem, EntityInfo, Pa
 from casty_trio.testing import Simulation
 from tests.cluster.membership.simulated_clusters import cluster, run
 from tests.cluster.sharding.recorded_entities import Close, Diary, GetInfo, Msg, Record
-from tests.long_cases import long_after
+from tests.helpers.long_cases import long_after
 
 THREE = ("n1", "n2", "n3")
 Region = ActorRef[ShardEnvelope[Msg]]

@@ -14,7 +14,7 @@ from casty_trio._base.refs.entity import shard_of
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.sharding.nodes import Runner
 from tests.cluster.sharding.recorded_entities import Ctx, Diary, GetInfo, Msg
-from tests.internals import message_counts
+from tests.helpers.internals import message_counts
 from tests.sim.shop import Carts, make_client, make_node
 
 

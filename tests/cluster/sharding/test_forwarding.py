@@ -34,8 +34,8 @@ from casty_trio.testing import Conditions, Simulation, simulate
 from tests.cluster.membership.simulated_clusters import PORT, Cluster, cluster
 from tests.cluster.sharding.ask_load import AskLoad
 from tests.cluster.sharding.several_nodes import Log, recorded_carts, watcher
-from tests.internals import region_state
-from tests.long_cases import long_after
+from tests.helpers.internals import region_state
+from tests.helpers.long_cases import long_after
 from tests.sim.shop import (
     NAME,
     SHARDS,

@@ -27,7 +27,7 @@ from casty_trio.testing import Simulation, simulate
 from tests.cluster.membership.simulated_clusters import PORT, Cluster
 from tests.cluster.sharding.nodes import Runner
 from tests.cluster.sharding.several_nodes import collect_events, run_cluster
-from tests.internals import node_of
+from tests.helpers.internals import node_of
 from tests.sim.shop import Carts, GetAll, Msg, Put, cart, entity_request, make_node
 
 if TYPE_CHECKING:

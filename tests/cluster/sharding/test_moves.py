@@ -30,7 +30,7 @@ from casty_trio.events import DeadLetter, ShardHomeChanged
 from tests.cluster.membership.simulated_clusters import PORT, Cluster
 from tests.cluster.sharding.nodes import make_coordinator, make_member
 from tests.cluster.sharding.several_nodes import IDS, Log, collect_events, recorded_carts, run_cluster, wait_shards_balanced
-from tests.internals import entity_home, services_of, shard_homes
+from tests.helpers.internals import entity_home, services_of, shard_homes
 from tests.sim.shop import Carts, GetAll, Msg, Put, entity_request, make_client
 
 SLOW = Settings(sharding=ShardingSettings(drain_timeout=1.0, rebalance_interval=4.0))

@@ -30,8 +30,8 @@ from casty_trio._base.settings import Overflow
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.cluster.membership.simulated_clusters import PORT, Cluster
 from tests.cluster.sharding.several_nodes import collect_events, run_cluster
-from tests.internals import shard_homes
-from tests.long_cases import long_after
+from tests.helpers.internals import shard_homes
+from tests.helpers.long_cases import long_after
 from tests.sim.shop import make_client
 
 pytestmark = pytest.mark.extended

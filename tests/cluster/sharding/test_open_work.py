@@ -30,7 +30,7 @@ from casty_trio.settings import ActorSettings
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.membership.simulated_clusters import Cluster
 from tests.cluster.sharding.several_nodes import run_cluster
-from tests.internals import entity_home, shard_homes
+from tests.helpers.internals import entity_home, shard_homes
 from tests.sim.shop import make_node
 
 Way = Literal[

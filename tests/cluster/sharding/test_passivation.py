@@ -28,7 +28,7 @@ from casty_trio.events import DeadLetter, Lagged
 from casty_trio.settings import EntitySettings
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.sharding.recorded_entities import Close, Ctx, Diary, GetActorNumber, Msg, Record
-from tests.internals import message_counts
+from tests.helpers.internals import message_counts
 from tests.sim.shop import SHARDS, assert_no_message_lost, make_node
 
 pytestmark = pytest.mark.extended

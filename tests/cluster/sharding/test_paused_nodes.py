@@ -12,8 +12,8 @@ from casty_trio._cluster.membership.service import ClusterService
 from casty_trio.settings import ClusterSettings
 from tests.cluster.membership.simulated_clusters import Cluster
 from tests.cluster.sharding.several_nodes import IDS, run_cluster, wait_shards_balanced
-from tests.internals import entity_home
-from tests.long_cases import long_after
+from tests.helpers.internals import entity_home
+from tests.helpers.long_cases import long_after
 from tests.sim.shop import Carts, GetAll, Msg, Put, entity_request
 
 pytestmark = pytest.mark.extended

@@ -36,7 +36,7 @@ from tests.cluster.sharding.asking_entities import IDS, SHARDS, SMALL, Note, Rec
 from tests.cluster.sharding.nodes import make_coordinator, make_member
 from tests.cluster.sharding.several_nodes import collect_events, run_cluster
 from tests.cluster.sharding.stores import FaultyStore
-from tests.internals import region_state, shard_homes
+from tests.helpers.internals import region_state, shard_homes
 from tests.sim.shop import request
 
 pytestmark = pytest.mark.extended

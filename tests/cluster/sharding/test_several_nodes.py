@@ -10,8 +10,8 @@ from casty_trio._base.errors import ShardCountError
 from casty_trio._base.refs.entity import shard_of
 from tests.cluster.membership.simulated_clusters import Cluster
 from tests.cluster.sharding.several_nodes import IDS, Log, recorded_carts, run_cluster, wait_shards_balanced
-from tests.internals import entity_home, region_state, shard_homes
-from tests.long_cases import long_after
+from tests.helpers.internals import entity_home, region_state, shard_homes
+from tests.helpers.long_cases import long_after
 from tests.sim.shop import Carts, GetAll, Put, cart, entity_request, request
 
 

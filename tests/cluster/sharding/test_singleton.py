@@ -17,7 +17,7 @@ from tests.cluster.membership.simulated_clusters import PORT, cluster, run
 from tests.cluster.sharding.faulty_lease import MemoryLease
 from tests.cluster.sharding.recorded_singleton import Close, Log, Note
 from tests.cluster.sharding.singletons import THREE, Refs, formed, leave, where
-from tests.internals import member_of
+from tests.helpers.internals import member_of
 from tests.sim.shop import assert_no_message_lost, make_node
 
 

@@ -14,12 +14,12 @@ from casty_trio.errors import SettingsError
 from casty_trio.events import LeaseAcquired, LeaseLost
 from casty_trio.settings import ActorSettings, SingletonSettings
 from casty_trio.testing import Simulation
-from tests.cancelled_nursery import fail_when_cancelled
 from tests.cluster.membership.simulated_clusters import cluster, run
 from tests.cluster.sharding.faulty_lease import HANG_SECONDS, MemoryLease
 from tests.cluster.sharding.recorded_singleton import Close, Log, Msg, Note
 from tests.cluster.sharding.several_nodes import collect_events
 from tests.cluster.sharding.singletons import THREE, Refs, formed, leave, where
+from tests.helpers.cancelled_nursery import fail_when_cancelled
 from tests.sim.shop import assert_no_message_lost, make_node
 
 pytestmark = pytest.mark.extended

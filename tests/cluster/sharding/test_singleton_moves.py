@@ -29,7 +29,7 @@ from tests.cluster.membership.simulated_clusters import cluster, run
 from tests.cluster.sharding.recorded_singleton import Close, GetNode, Log, Msg, Note
 from tests.cluster.sharding.several_nodes import collect_events
 from tests.cluster.sharding.singletons import THREE, Refs, formed, leave, where
-from tests.long_cases import long_after
+from tests.helpers.long_cases import long_after
 from tests.sim.shop import assert_no_message_lost
 
 pytestmark = pytest.mark.extended

@@ -18,7 +18,7 @@ from casty_trio.errors import (
 )
 from casty_trio.events import ActorStarted, DeadLetter, Event
 from casty_trio.testing import Simulation, simulate
-from tests.internals import message_counts
+from tests.helpers.internals import message_counts
 from tests.sim.shop import (
     SHARDS,
     Carts,

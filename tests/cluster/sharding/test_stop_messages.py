@@ -24,7 +24,7 @@ from casty_trio.errors import ActorFailedError
 from tests.cluster.membership.simulated_clusters import Cluster
 from tests.cluster.sharding.several_nodes import collect_events, run_cluster
 from tests.cluster.sharding.stores import FaultyStore
-from tests.internals import shard_homes
+from tests.helpers.internals import shard_homes
 
 pytestmark = pytest.mark.extended
 

@@ -25,7 +25,7 @@ from casty_trio._base.interfaces.events import HandOffFinished, HandOffStarted
 from casty_trio.events import ActorFailed, DeadLetter
 from tests.cluster.membership.simulated_clusters import Cluster
 from tests.cluster.sharding.several_nodes import collect_events, run_cluster
-from tests.internals import entity_home, runtime_of
+from tests.helpers.internals import entity_home, runtime_of
 
 pytestmark = pytest.mark.extended
 

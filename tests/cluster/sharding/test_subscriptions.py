@@ -25,7 +25,7 @@ from casty_trio import (
 from casty_trio.events import DeadLetter
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.membership.simulated_clusters import cluster
-from tests.internals import event_subscribers_of, runtime_of
+from tests.helpers.internals import event_subscribers_of, runtime_of
 from tests.sim.shop import SHARDS, Ctx, Fail, GetAll, Leave, Msg, Put, cart, entity_request, make_node
 
 PAY: ServiceKey[Any] = ServiceKey("pay")

@@ -29,7 +29,7 @@ from casty_trio.testing import Simulation, simulate
 from tests.cluster.membership.simulated_clusters import NAME, PORT, Cluster, cluster
 from tests.cluster.sharding.nodes import Runner
 from tests.cluster.sharding.several_nodes import watcher
-from tests.internals import broadcast_ref_of, node_of
+from tests.helpers.internals import broadcast_ref_of, node_of
 from tests.sim.shop import (
     SHARDS,
     Carts,

@@ -11,7 +11,7 @@ from casty_trio import ActorRef, Behaviors, ClusteredActorSystem, Env, Passivati
 from casty_trio._stores.state_store import StateStore
 from casty_trio.testing import Simulation
 from tests.durable.engine.accounts import Command, account_entity
-from tests.internals import entity_home
+from tests.helpers.internals import entity_home
 
 PORT = 25520
 NAMES = ("n1", "n2", "n3")

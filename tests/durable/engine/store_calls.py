@@ -5,7 +5,7 @@ from __future__ import annotations
 from casty_trio import ActorSystem
 from casty_trio._durable.engine.service import PersistenceService
 from casty_trio._durable.engine.store_calls import StoreCalls
-from tests.internals import runtime_of
+from tests.helpers.internals import runtime_of
 
 
 def store_calls(system: ActorSystem) -> StoreCalls:

@@ -13,7 +13,7 @@ from casty_trio._base.refs.entity import ShardClaim
 from casty_trio._durable.engine.remembered_entity_store import DurableEntityStore
 from casty_trio._durable.engine.service import PersistenceService
 from casty_trio._durable.engine.store_calls import BatchedCalls
-from tests.internals import runtime_of
+from tests.helpers.internals import runtime_of
 
 pytestmark = pytest.mark.anyio
 

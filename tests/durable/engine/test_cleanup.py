@@ -31,7 +31,7 @@ from casty_trio.settings import EntitySettings
 from casty_trio.testing import Simulation, simulate
 from tests.durable.engine.accounts import FaultyStore
 from tests.durable.engine.notes import Do, Notes, ask, with_events, with_state
-from tests.long_cases import long_after
+from tests.helpers.long_cases import long_after
 from tests.sim.shop import make_client, make_node
 
 pytestmark = pytest.mark.extended

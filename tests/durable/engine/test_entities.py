@@ -34,7 +34,7 @@ from casty_trio.testing import Simulation, simulate
 from tests.cluster.membership.simulated_clusters import cluster
 from tests.durable.engine.accounts import Balance, Command, Deposit, FaultyStore, account, account_entity, deposit
 from tests.durable.engine.bank import NAMES, OWNERS, Bank
-from tests.internals import entity_home, region_state
+from tests.helpers.internals import entity_home, region_state
 from tests.sim.shop import make_node
 
 pytestmark = [pytest.mark.anyio, pytest.mark.extended]

@@ -24,7 +24,7 @@ from casty_trio.settings import EntitySettings
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.durable.engine.accounts import FaultyStore, account, deposit
 from tests.durable.engine.notes import Do, ask, with_events, with_state
-from tests.event_loops import only_on_asyncio
+from tests.helpers.event_loops import only_on_asyncio
 
 pytestmark = pytest.mark.anyio
 

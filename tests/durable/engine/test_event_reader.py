@@ -16,7 +16,7 @@ from casty_trio._wire.serialization.stored.state_codec import encode
 from casty_trio._wire.serialization.types import type_names
 from casty_trio.errors import DecodeError, SettingsError
 from tests.durable.engine.accounts import FaultyStore
-from tests.store_reports import store_report
+from tests.helpers.store_reports import store_report
 
 pytestmark = pytest.mark.anyio
 

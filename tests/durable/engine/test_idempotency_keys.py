@@ -28,7 +28,7 @@ from casty_trio.events import DeadLetter
 from casty_trio.testing import Simulation, simulate
 from tests.durable.engine.accounts import Balance, Command, Deposit, FaultyStore, account, account_entity, deposit
 from tests.durable.engine.bank import NAMES, PORT, Bank
-from tests.internals import entity_home
+from tests.helpers.internals import entity_home
 
 pytestmark = pytest.mark.anyio
 

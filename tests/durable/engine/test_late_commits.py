@@ -16,7 +16,7 @@ from casty_trio._stores.records import StateCommit
 from casty_trio.errors import StaleOwnerError
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.durable.engine.store_calls import store_calls
-from tests.internals import runtime_of
+from tests.helpers.internals import runtime_of
 
 pytestmark = pytest.mark.anyio
 

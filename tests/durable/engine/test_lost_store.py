@@ -22,7 +22,7 @@ from casty_trio import (
 )
 from casty_trio._stores.records import StateCommit
 from casty_trio.testing import SimulatedEnv, Simulation, simulate
-from tests.internals import entity_home, region_state, shard_homes
+from tests.helpers.internals import entity_home, region_state, shard_homes
 
 pytestmark = pytest.mark.extended
 

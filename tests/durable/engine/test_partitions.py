@@ -16,7 +16,7 @@ from casty_trio._stores.records import StateCommit
 from casty_trio.errors import NotJoinedError
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.membership.simulated_clusters import NAME, PORT, Cluster, cluster
-from tests.internals import entity_home
+from tests.helpers.internals import entity_home
 
 pytestmark = pytest.mark.extended
 

@@ -36,8 +36,8 @@ from casty_trio.events import DeadLetter
 from casty_trio.settings import ActorSettings
 from casty_trio.testing import Simulation, simulate
 from tests.actors.supervised_actors import collect_events
-from tests.long_cases import long_after
-from tests.store_reports import store_report
+from tests.helpers.long_cases import long_after
+from tests.helpers.store_reports import store_report
 from tests.stores.postgres import new_database
 
 pytestmark = [pytest.mark.anyio, pytest.mark.extended]

@@ -17,7 +17,7 @@ from casty_trio._stores.records import StateClaim, StateCommit, StoredEvent, Sto
 from casty_trio.errors import StoreUnavailableError
 from tests.durable.engine.accounts import Balance, Command, account, deposit
 from tests.durable.engine.store_calls import store_calls
-from tests.internals import runtime_of
+from tests.helpers.internals import runtime_of
 
 pytestmark = [pytest.mark.anyio, pytest.mark.extended]
 

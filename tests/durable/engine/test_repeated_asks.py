@@ -38,7 +38,7 @@ from casty_trio.testing import Conditions, Simulation, simulate
 from tests.cluster.membership.simulated_clusters import cluster
 from tests.durable.engine.accounts import Balance, Command, account, account_entity, deposit
 from tests.durable.engine.bank import NAMES, OWNERS, PORT, Bank
-from tests.internals import entity_home
+from tests.helpers.internals import entity_home
 from tests.sim.shop import make_client, small_link
 
 pytestmark = [pytest.mark.anyio, pytest.mark.extended]

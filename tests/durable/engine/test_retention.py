@@ -16,7 +16,7 @@ from casty_trio.errors import SettingsError
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.membership.simulated_clusters import cluster
 from tests.durable.engine.tills import Sales, Sold, sell, till, till_entity
-from tests.store_reports import store_report
+from tests.helpers.store_reports import store_report
 
 pytestmark = [pytest.mark.anyio, pytest.mark.extended]
 

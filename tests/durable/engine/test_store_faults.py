@@ -47,9 +47,9 @@ from casty_trio.events import StoreUnavailable
 from casty_trio.settings import ShutdownSettings
 from casty_trio.testing import Simulation, simulate, wait_all_tasks_blocked
 from tests.actors.helpers import Panic
-from tests.cancelled_nursery import fail_when_cancelled
 from tests.durable.engine.accounts import Balance, FaultyStore, account, account_entity, deposit
-from tests.internals import message_counts
+from tests.helpers.cancelled_nursery import fail_when_cancelled
+from tests.helpers.internals import message_counts
 from tests.stores.postgres import new_database, shared_server
 
 pytestmark = [pytest.mark.anyio, pytest.mark.extended]

@@ -14,8 +14,8 @@ from casty_trio._cluster.membership.member_table import MemberChange, MemberRow,
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.membership.simulated_clusters import NAME, PORT, Cluster, cluster
 from tests.durable.engine.accounts import account_entity, deposit
-from tests.internals import entity_home, shard_homes
-from tests.long_cases import long_after
+from tests.helpers.internals import entity_home, shard_homes
+from tests.helpers.long_cases import long_after
 
 pytestmark = pytest.mark.extended
 

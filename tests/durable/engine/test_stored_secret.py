@@ -16,7 +16,7 @@ from casty_trio._stores.member_directory import rotate_secret
 from casty_trio.errors import ConnectError, HandshakeError, SettingsError
 from casty_trio.testing import Simulation, simulate
 from tests.durable.engine.accounts import account_entity, deposit
-from tests.internals import access_statistics
+from tests.helpers.internals import access_statistics
 
 pytestmark = pytest.mark.extended
 

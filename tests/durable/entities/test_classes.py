@@ -31,8 +31,8 @@ from casty_trio import (
 from casty_trio.errors import InvalidCallError
 from casty_trio.testing import TestSystem
 from tests.durable.entities.notebooks import Notebook, Page, open_desk
-from tests.event_loops import only_on_trio
-from tests.internals import shard_homes
+from tests.helpers.event_loops import only_on_trio
+from tests.helpers.internals import shard_homes
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]
 

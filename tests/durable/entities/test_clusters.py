@@ -27,7 +27,7 @@ from casty_trio.settings import Settings
 from casty_trio.testing import Simulation, TestSystem
 from tests.cluster.membership.simulated_clusters import NAME, PORT, Cluster, cluster, run
 from tests.durable.entities.notebooks import Desk, Notebook, Page, PageFullError, Script, open_desk
-from tests.internals import entity_home
+from tests.helpers.internals import entity_home
 
 pytestmark = pytest.mark.extended
 

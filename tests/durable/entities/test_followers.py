@@ -17,7 +17,7 @@ from casty_trio.errors import RequestRefusedError
 from casty_trio.settings import AccessSettings, ClientSettings
 from casty_trio.testing import Simulation, simulate
 from tests.durable.entities.statements import CountingStore, Line, Statement, collect
-from tests.internals import entity_home
+from tests.helpers.internals import entity_home
 
 pytestmark = pytest.mark.extended
 

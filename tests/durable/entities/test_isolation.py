@@ -14,7 +14,7 @@ from casty_trio import ActorFailedError, ApplicationError, Entity
 from casty_trio._base.event_loop.clean_up import CLEAN_UP_TIME
 from casty_trio.testing import TestSystem
 from tests.durable.entities.notebooks import TIME_LIMIT, Notebook, open_desk
-from tests.event_loops import only_on_asyncio
+from tests.helpers.event_loops import only_on_asyncio
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]
 

@@ -16,7 +16,7 @@ import pytest
 from casty_trio import ActorFailedError, ApplicationError, ClusterClient, ClusteredActorSystem, Entity, Env, MemoryStore
 from casty_trio.errors import InvalidCallError, KeyReusedError
 from casty_trio.testing import Simulation, TestSystem, simulate
-from tests.internals import entity_home
+from tests.helpers.internals import entity_home
 
 pytestmark = pytest.mark.anyio
 

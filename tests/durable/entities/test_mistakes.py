@@ -17,7 +17,7 @@ from casty_trio.errors import InvalidCallError, SettingsError, UnknownActorError
 from casty_trio.testing import TestSystem
 from tests.durable.engine.accounts import account_entity
 from tests.durable.entities.notebooks import Notebook, Page, Written, open_desk
-from tests.event_loops import only_on_trio
+from tests.helpers.event_loops import only_on_trio
 
 if TYPE_CHECKING:
     from decimal import Decimal

@@ -12,7 +12,7 @@ import pytest
 
 from casty_trio import ActorFailedError, ApplicationError, Entity
 from casty_trio.testing import TestSystem
-from tests.event_loops import only_on_asyncio
+from tests.helpers.event_loops import only_on_asyncio
 
 pytestmark = pytest.mark.anyio
 

@@ -25,7 +25,7 @@ from casty_trio.settings import AccessSettings, ReceptionistSettings, Settings
 from casty_trio.testing import Simulation
 from tests.cluster.membership.simulated_clusters import NAME, PORT, Cluster, cluster, run
 from tests.durable.entities.notebooks import Notebook, Script
-from tests.internals import entity_home
+from tests.helpers.internals import entity_home
 
 pytestmark = pytest.mark.extended
 

@@ -27,7 +27,7 @@ from casty_trio.testing import TestProbe, TestSystem, wait_all_tasks_blocked
 from tests.actors.supervised_actors import collect_events
 from tests.durable.engine.accounts import FaultyStore
 from tests.durable.entities.notebooks import TIME_LIMIT, Desk, Notebook, PageFullError, Written, open_desk
-from tests.event_loops import only_on_asyncio
+from tests.helpers.event_loops import only_on_asyncio
 from tests.stores.postgres import new_database
 
 pytestmark = pytest.mark.anyio

@@ -21,7 +21,7 @@ from casty_trio.settings import AccessSettings
 from tests.client.node_in_thread import NodeInThread
 from tests.cluster.membership.simulated_clusters import NAME as CLUSTER, PORT, Cluster
 from tests.durable.shared_data.programs import THREE, Contact, Unknown, User, with_client
-from tests.internals import node_of
+from tests.helpers.internals import node_of
 from tests.sim.shop import NAME, small_link
 
 

@@ -17,7 +17,7 @@ from casty_trio._durable.shared_data.journal import Shape
 from casty_trio.errors import RequestRefusedError
 from tests.cluster.membership.simulated_clusters import NAME, PORT, Cluster
 from tests.durable.shared_data.programs import Unknown, on_one_node, on_three_nodes, with_client, with_clusters
-from tests.internals import services_of
+from tests.helpers.internals import services_of
 
 pytestmark = pytest.mark.extended
 

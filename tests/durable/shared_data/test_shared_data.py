@@ -21,7 +21,7 @@ from casty_trio.settings import LinkSettings
 from casty_trio.testing import Conditions, Simulation
 from tests.cluster.membership.simulated_clusters import NAME, PORT, Cluster, cluster, run
 from tests.durable.shared_data.programs import FIVE, on_one_node, on_three_nodes, start_cluster
-from tests.internals import node_of, services_of
+from tests.helpers.internals import node_of, services_of
 from tests.sim.shop import Fill, Msg, Name, cart, small_link
 
 pytestmark = pytest.mark.extended

@@ -28,7 +28,7 @@ from casty_trio.settings import ActorSettings
 from casty_trio.testing import Simulation, TestSystem
 from tests.cluster.membership.simulated_clusters import NAME, PORT, cluster, run
 from tests.durable.entities.notebooks import Desk, Notebook, PageFullError, Script
-from tests.store_reports import store_report
+from tests.helpers.store_reports import store_report
 from tests.web.dashboard.program import Note
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]

@@ -12,7 +12,7 @@ from playwright.sync_api import Page, expect
 
 from casty_trio import Every
 from casty_trio.errors import ActorFailedError
-from tests.browser import page as page
+from tests.helpers.browser import page as page
 from tests.node.monitoring.jobs import Nightly, Scan
 from tests.web.dashboard.mail import run_job, send_invoice, send_reminder
 from tests.web.dashboard.nodes import TOKEN, Nodes, running_nodes

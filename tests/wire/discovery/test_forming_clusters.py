@@ -12,8 +12,8 @@ import trio
 from casty_trio import ClusteredActorSystem, Env, discovery
 from casty_trio.discovery import NodeDirectory
 from casty_trio.testing import Simulation, simulate
-from tests.cancelled_nursery import fail_when_cancelled
-from tests.long_cases import long_after
+from tests.helpers.cancelled_nursery import fail_when_cancelled
+from tests.helpers.long_cases import long_after
 
 pytestmark = pytest.mark.extended
 

@@ -25,7 +25,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from casty_trio import discovery
 from casty_trio._base.errors import DiscoveryError
 from casty_trio.errors import SettingsError
-from tests.kubernetes import Pod
+from tests.helpers.kubernetes import Pod
 
 SLICES = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices?labelSelector=kubernetes.io%2Fservice-name%3Dshop"
 ENDPOINTS = "/api/v1/namespaces/default/endpoints/shop"

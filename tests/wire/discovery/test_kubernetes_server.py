@@ -8,7 +8,7 @@ import sniffio
 
 from casty_trio import discovery
 from casty_trio._base.errors import DiscoveryError
-from tests.kubernetes import NEEDS_KUBERNETES, Namespace, manifest, wait_until
+from tests.helpers.kubernetes import NEEDS_KUBERNETES, Namespace, manifest, wait_until
 
 pytestmark = NEEDS_KUBERNETES
 

@@ -30,7 +30,7 @@ from casty_trio._wire.serialization.memory_limit import MIN_CONTAINER, MemoryLim
 from casty_trio.errors import DecodeError, InvalidCallError, MessageTooLargeError, ReplyDecodeError, RequestRefusedError
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Simulation, simulate
-from tests.internals import message_counts
+from tests.helpers.internals import message_counts
 
 pytestmark = pytest.mark.extended
 

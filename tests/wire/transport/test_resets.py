@@ -13,8 +13,8 @@ from anyio.abc import ByteStream
 from casty_trio import ClusterClient, ClusteredActorSystem
 from casty_trio._base.env import RealEnv, limit_unsent
 from casty_trio._cli.node.event_loops import LOOPS
-from tests.fault_proxy import LINGER
-from tests.internals import access_statistics
+from tests.helpers.fault_proxy import LINGER
+from tests.helpers.internals import access_statistics
 
 pytestmark = [pytest.mark.anyio, pytest.mark.parametrize("loop_name", LOOPS)]
 

@@ -16,7 +16,7 @@ from casty_trio.errors import HandshakeError, SettingsError
 from casty_trio.testing import Simulation, simulate
 from casty_trio.tls import Config
 from tests.client.node_in_thread import NodeInThread
-from tests.internals import node_of
+from tests.helpers.internals import node_of
 from tests.sim.shop import NAME, SHARDS, Carts, Fill, GetAll, carts_of, entity_request, make_client, make_node, open_shop
 from tests.wire.transport.authority import NOW, Authority, unchecked_config
 

@@ -15,7 +15,7 @@ import pytest
 from casty_trio import ClusteredActorSystem, add_middleware, job
 from casty_trio.errors import AwaitedWorkflowCancelledError, StepFailedError
 from casty_trio.settings import WorkflowSettings
-from tests.real_processes import is_running, until
+from tests.helpers.real_processes import is_running, until
 from tests.workflows.processes import risky
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")]

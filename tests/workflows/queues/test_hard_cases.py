@@ -11,7 +11,7 @@ from trio.testing import MockClock
 
 from casty_trio import ClusterClient, ClusteredActorSystem, Entity, MemoryStore, Queue, Workflow
 from casty_trio.testing import CrashingSystem, Simulation, TestSystem, check_workflow, simulate
-from tests.event_loops import long_on_asyncio
+from tests.helpers.event_loops import long_on_asyncio
 from tests.workflows.queues.workshop import Finish, Records, Workshop, open_workshop, task_class
 
 pytestmark = [pytest.mark.anyio, pytest.mark.extended]

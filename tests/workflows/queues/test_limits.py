@@ -13,7 +13,7 @@ from trio.testing import MockClock
 from casty_trio import Entity, MemoryStore, Queue, Workflow
 from casty_trio.errors import InvalidCallError, SettingsError, UnknownQueueError, UsageError
 from casty_trio.testing import TestSystem
-from tests.event_loops import long_on_asyncio
+from tests.helpers.event_loops import long_on_asyncio
 from tests.workflows.queues.workshop import Finish, Records, Task, Workshop, open_workshop, settle, task_class
 
 pytestmark = [pytest.mark.anyio, long_on_asyncio]

@@ -18,7 +18,7 @@ from casty_trio._cli.commands import main
 from casty_trio.errors import CastyError, StateVersionError
 from casty_trio.sql import Outbox
 from casty_trio.testing import ActorFailures, TestSystem
-from tests.real_processes import until
+from tests.helpers.real_processes import until
 from tests.stores.postgres import postgres_server, query
 from tests.workflows.releases.shop import PLACES, RESULTS, RUNS, Shop, fields_of
 

@@ -16,7 +16,7 @@ from sentry_sdk.integrations.logging import LoggingIntegration
 
 from casty_trio import ApplicationError, Queue, StepFailedError, Workflow, step
 from casty_trio.testing import TestSystem
-from tests.workflows.jobs import DeclinedError, Job, Office, Script, decline, fail, wait_for_approval
+from tests.workflows.office import DeclinedError, Job, Office, Script, decline, fail, wait_for_approval
 
 pytestmark = [pytest.mark.anyio, pytest.mark.extended]
 

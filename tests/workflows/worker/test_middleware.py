@@ -18,7 +18,7 @@ import pytest
 from casty_trio import ClusteredActorSystem, StepAttempt, StepFailedError, SyncClient, Workflow, add_middleware, step
 from casty_trio.errors import InvalidCallError, SettingsError, UnknownWorkflowError
 from casty_trio.sql import Outbox
-from tests.workflows.jobs import DeclinedError, Job, Office, fail, hang
+from tests.workflows.office import DeclinedError, Job, Office, fail, hang
 
 pytestmark = [pytest.mark.anyio, pytest.mark.extended]
 

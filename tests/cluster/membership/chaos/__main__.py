@@ -18,11 +18,11 @@ from typing import Any
 
 import trio
 
-from tests.bench.machine import describe
 from tests.cluster.membership.chaos.rounds import one_round
 from tests.cluster.membership.chaos.steps import Figures, Limits
 from tests.cluster.membership.chaos.summary import PAGE, Summary, update_page
-from tests.run_results import keep, read
+from tests.helpers.run_results import keep, read
+from tests.tools.bench.machine import describe
 
 MINUTES = 20.0
 

@@ -22,7 +22,7 @@ import anyio
 from casty_trio import Behavior, Behaviors, ClusteredActorSystem, ClusterState, NodeDownedError
 from casty_trio._base.settings import load_settings
 from casty_trio._cli.node.event_loops import run_on
-from tests.internals import membership_statistics, runtime_of
+from tests.helpers.internals import membership_statistics, runtime_of
 
 NAME = "chaos"
 HOST = "127.0.0.1"

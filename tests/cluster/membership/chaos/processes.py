@@ -19,7 +19,7 @@ import trio
 
 from casty_trio._cli.node.event_loops import LOOPS
 from tests.cluster.membership.chaos.child import HOST
-from tests.fault_proxy import FaultProxy, fault_proxy
+from tests.helpers.fault_proxy import FaultProxy, fault_proxy
 
 __all__ = ["ChaosError", "Processes", "Proxies", "processes"]
 

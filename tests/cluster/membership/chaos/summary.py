@@ -8,7 +8,7 @@ from statistics import median
 from typing import Any, Final
 
 from tests.cluster.membership.chaos.rounds import KINDS
-from tests.doc_tables import DOCS, write_between
+from tests.helpers.doc_tables import DOCS, write_between
 
 __all__ = ["END", "PAGE", "START", "Summary", "update_page"]
 

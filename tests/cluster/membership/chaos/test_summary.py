@@ -11,7 +11,7 @@ from tests.cluster.membership.chaos import __main__ as session
 from tests.cluster.membership.chaos.rounds import KINDS
 from tests.cluster.membership.chaos.steps import PATTERNS
 from tests.cluster.membership.chaos.summary import END, PAGE, START, Summary, update_page
-from tests.run_results import keep, read
+from tests.helpers.run_results import keep, read
 
 
 def line(number: int, kind: str, failure: str | None = None, **figures: float) -> dict[str, Any]:

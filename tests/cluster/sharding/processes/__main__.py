@@ -25,7 +25,7 @@ from tests.cluster.sharding.processes.asking_node import AskingNode, start_askin
 from tests.cluster.sharding.processes.child import MODULE
 from tests.cluster.sharding.processes.steps import Figures, Limits, form, kill, restart
 from tests.cluster.sharding.processes.summary import KINDS, PAGE, Summary, update_page
-from tests.run_results import keep, read
+from tests.helpers.run_results import keep, read
 
 RELIABLE = Limits()
 

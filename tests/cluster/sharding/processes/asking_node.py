@@ -14,7 +14,7 @@ from casty_trio._base.settings import load_settings
 from tests.cluster.membership.chaos.child import HOST, NAME
 from tests.cluster.membership.chaos.processes import ChaosError, Processes
 from tests.cluster.sharding.processes.items import NUM_SHARDS, ROLE, SHARD_TYPE, Touch, item
-from tests.internals import entity_home, shard_homes
+from tests.helpers.internals import entity_home, shard_homes
 
 __all__ = ["AskCounts", "AskingNode", "percentile", "start_asking_node"]
 

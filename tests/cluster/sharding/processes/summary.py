@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, Final
 
-from tests.doc_tables import DOCS, write_between
+from tests.helpers.doc_tables import DOCS, write_between
 
 __all__ = ["END", "KINDS", "PAGE", "RESTART", "START", "Summary", "update_page"]
 

@@ -10,7 +10,7 @@ import pytest
 from tests.cluster.sharding.processes import __main__ as session
 from tests.cluster.sharding.processes.asking_node import percentile
 from tests.cluster.sharding.processes.summary import END, KINDS, PAGE, RESTART, START, Summary
-from tests.run_results import keep
+from tests.helpers.run_results import keep
 
 
 def line(number: int, kind: str, figures: dict[str, float], failure: str | None = None) -> dict[str, Any]:

@@ -1,4 +1,0 @@
-"""Benchmarks of casty_trio and of other frameworks. `python -m tests.bench` runs them in turns on one machine.
-
-The tables and charts of the documentation are written from figures.json. The tests check them, but never the speed.
-"""

@@ -1,0 +1,1 @@
+"""Helpers that the tests of several layers use, with their own tests."""

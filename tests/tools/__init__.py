@@ -1,0 +1,1 @@
+"""Programs for maintainers, each with its own tests: benchmarks, fuzzers, mutants, pictures and the soak run."""

@@ -1,0 +1,83 @@
+"""The tables of a measurement, in Markdown. A page has them between ``<!-- figures: NAME -->`` and `END`."""
+
+import re
+from collections.abc import Sequence
+from pathlib import Path
+from statistics import median
+
+from tests.tools.bench.catalog import TABLES, Row
+from tests.tools.bench.results import Results
+from tests.tools.bench.runner import ROOT
+
+README = ROOT / "README.md"
+PAGE = ROOT / "docs" / "reference" / "performance.md"
+END = "<!-- written by python -m tests.tools.bench --update-docs, not by hand -->"
+DASH = "\N{EN DASH}"
+
+
+def number(value: float) -> str:
+    """At most three significant digits."""
+    if value < 10:
+        return f"{value:.2f}"
+    return f"{float(f'{value:.3g}'):_.0f}".replace("_", "\N{NO-BREAK SPACE}")
+
+
+def cells(row: Row, results: Results, *, ranges: bool) -> dict[str, str]:
+    """The median of each measured column. The best of several is bold."""
+    series = results.series(row)
+    choose = max if row.key.endswith("per_s") else min
+    best = number(choose(map(median, series.values()))) if len(series) > 1 else None
+    texts = {}
+    for column, figures in series.items():
+        text = number(median(figures))
+        texts[column] = f"**{text}**" if text == best else text
+        if ranges and len(figures) > 1:
+            texts[column] += f"<br><small>{number(min(figures))}{DASH}{number(max(figures))}</small>"
+    return texts
+
+
+def table(title: str, rows: Sequence[Row], results: Results, *, ranges: bool) -> str:
+    columns = list(dict.fromkeys(column for row in rows for column in row.programs))
+    lines = [[title, *columns], ["---", *["---:"] * len(columns)]]
+    for row in rows:
+        texts = cells(row, results, ranges=ranges)
+        lines.append([row.title, *(texts.get(column, DASH) for column in columns)])
+    return "\n".join(f"| {' | '.join(line)} |" for line in lines)
+
+
+def parts(page: Path, results: Results) -> dict[str, str]:
+    """The generated texts of `README` or `PAGE`, by name."""
+    if page == README:
+        chosen = {title: [row for row in rows if row.in_readme] for title, rows in TABLES.items()}
+        tables = [table(title, rows, results, ranges=False) for title, rows in chosen.items() if rows]
+        return {"comparison": "\n\n".join([*tables, results.conditions])}
+    texts = {title: table(title, rows, results, ranges=True) for title, rows in TABLES.items()}
+    return texts | {"conditions": f"{results.conditions}\nThe packages were {results.versions}."}
+
+
+def updated(page: Path, results: Results) -> str:
+    """The text of a page with these figures.
+
+    Raises:
+        ValueError: the page has no place for one of its parts.
+    """
+    text = page.read_text(encoding="utf-8")
+    for name, part in parts(page, results).items():
+        start = f"<!-- figures: {name} -->"
+        place = re.search(f"{re.escape(start)}(.*?){re.escape(END)}", text, re.DOTALL)
+        if place is None:
+            raise ValueError(f"add the lines {start} and {END} to {page}")
+        text = f"{text[: place.start(1)]}\n\n{part}\n\n{text[place.end(1) :]}"
+    return text
+
+
+def as_text(results: Results) -> str:
+    """A line for each figure, with its median and all rounds. Variants of a program are next to each other."""
+    series: dict[str, list[float]] = {}
+    for program, runs in sorted(results.runs.items()):
+        for run in runs:
+            for key, value in run.items():
+                series.setdefault(f"{program}: {key}", []).append(value)
+    return "\n".join(
+        f"{name:60} {number(median(figures)):>9}  ({', '.join(map(number, figures))})" for name, figures in series.items()
+    )

@@ -1,0 +1,147 @@
+"""The work of the client, in numbered rounds. It repeats no call: a deploy must let none fail."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any, Final
+
+import trio
+
+from casty_trio import ApplicationError, AwaitedWorkflowCancelledError, ClusterClient
+from casty_trio.sql import Outbox
+from tests.helpers.run_results import describe_failure
+from tests.tools.soak import node
+from tests.tools.soak.node import Account, Approval, Cart, Echo, Order, count, customer_of, transaction
+
+TIMEOUT: Final = 120
+MAX_OPEN: Final = 200
+BATCH: Final = 10
+
+
+class Load:
+    """Starts the actions of each round, and records their outcomes.
+
+    Attributes:
+        expected: the amount that each total must have in the end.
+        done: the number of finished actions, by their names.
+        failures: the actions that have raised an exception.
+    """
+
+    def __init__(self, client: ClusterClient, outbox: Outbox) -> None:
+        self.expected: Counter[str] = Counter()
+        self.done: Counter[str] = Counter()
+        self.failures: list[str] = []
+        self._client = client
+        self._outbox = outbox
+        self._room = trio.Semaphore(MAX_OPEN)
+
+    async def run(self, seconds: float, rate: float) -> None:
+        """Start ``rate`` rounds a second, and wait for their end."""
+        periods = {
+            self.ask_actor: 1,
+            self.call_entity: 1,
+            self.run_job: 1,
+            self.fill_cart: 2,
+            self.approve_order: 4,
+            self.use_outbox: 5,
+            self.start_many: 10,
+            self.start_unique: 11,
+            self.cancel_order: 13,
+            self.run_process: 17,
+            self.fail_attempt: 19,
+            self.retry_job: 23,
+        }
+        start = trio.current_time()
+        async with trio.open_nursery() as nursery:
+            for number in range(1, int(seconds * rate) + 1):
+                await trio.sleep_until(start + number / rate)
+                for action, period in periods.items():
+                    if number % period == 0:
+                        await self._room.acquire()
+                        nursery.start_soon(self._perform, action, number)
+
+    async def _perform(self, action: Callable[[int], Awaitable[None]], number: int) -> None:
+        try:
+            with trio.fail_after(2 * TIMEOUT):
+                await action(number)
+            self.done[action.__name__] += 1
+        except Exception as error:  # noqa: BLE001 - it fails the run at its end, and the samples are still useful
+            self.failures.append(f"{action.__name__}({number}): {describe_failure(error)}")
+            print(self.failures[-1], flush=True)
+        finally:
+            self._room.release()
+
+    async def ask_actor(self, number: int) -> None:
+        ref = self._client.entity_ref("session", str(number))
+        reply: int = await self._client.ask(ref, lambda reply_to: Echo(number, reply_to), timeout=TIMEOUT)
+        assert reply == number
+
+    async def call_entity(self, number: int) -> None:
+        self.expected[customer_of(number)] += number
+        await self._client.entity(Account, customer_of(number), timeout=TIMEOUT).deposit(number)
+
+    async def fill_cart(self, number: int) -> None:
+        self.expected["carts"] += number
+        await self._client.entity(Cart, str(number), timeout=TIMEOUT).fill(number)
+
+    async def approve_order(self, number: int) -> None:
+        self.expected.update(orders=number, steps=number, children=number)
+        order = self._client.workflow(Order, f"approved-{number}")
+        assert await order.start(number, key=customer_of(number))
+        await order.send(Approval(number))
+        assert await order.result() == number
+
+    async def cancel_order(self, number: int) -> None:
+        order = self._client.workflow(Order, f"cancelled-{number}")
+        assert await order.start(number, key=f"visitor-{number}")
+        await trio.sleep(number % 8)  # so the order is queued, in memory, or released
+        await order.cancel()
+        with suppress(AwaitedWorkflowCancelledError):
+            await order.result()
+        assert await order.status() == "cancelled"
+
+    async def run_job(self, number: int) -> None:
+        self.expected["jobs"] += number
+        handle = await self._client.job(count).start("jobs", number)
+        assert await handle.result() == number
+
+    async def start_many(self, number: int) -> None:
+        self.expected["batches"] += BATCH * number
+        items = [(f"batch-{number}-{index}", count.arguments("batches", number)) for index in range(BATCH)]
+        assert all(await self._client.start_many(count, items))
+
+    async def start_unique(self, number: int) -> None:
+        self.expected["bursts"] += number
+        arguments = count.arguments("bursts", number)
+        items: list[Any] = [(f"burst-{number}-{index}", arguments, {"unique": str(number)}) for index in range(3)]
+        assert await self._client.start_many(count, items, delay=1) == [True, False, False]
+
+    async def use_outbox(self, number: int) -> None:
+        def write(commits: bool) -> None:
+            with suppress(InterruptedError), transaction() as connection:
+                self._outbox.job(count).start_sync(connection, "outbox jobs", number)
+                self._outbox.tell_sync(connection, self._outbox.entity(Account, "outbox tells").deposit, number)
+                if not commits:
+                    raise InterruptedError
+
+        self.expected.update({"outbox jobs": number, "outbox tells": number})
+        for commits in (False, True):
+            await trio.to_thread.run_sync(write, commits)
+
+    async def run_process(self, number: int) -> None:
+        self.expected["processes"] += number
+        await self._client.job(node.count_in_process).start(number)
+
+    async def fail_attempt(self, number: int) -> None:
+        self.expected["second attempts"] += number
+        await self._client.job(node.count_in_second_attempt).start(number)
+
+    async def retry_job(self, number: int) -> None:
+        self.expected["retries"] += number
+        handle = await self._client.job(node.count_after_retry).start(number)
+        with suppress(ApplicationError):
+            await handle.result()
+        assert await handle.retry()
+        assert await handle.result() == number

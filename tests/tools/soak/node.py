@@ -1,0 +1,211 @@
+"""The program of the nodes. Each piece of work adds the number of its round to a total, so losses and repetitions show."""
+
+from __future__ import annotations
+
+import logging
+import os
+import threading
+from collections.abc import Generator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from datetime import timedelta
+from functools import cache
+from pathlib import Path
+from typing import Any, Final
+
+import anyio
+import psycopg
+
+from casty_trio import (
+    ActorContext,
+    ActorRef,
+    ApplicationError,
+    Behavior,
+    Behaviors,
+    ClusteredActorSystem,
+    Entity,
+    Every,
+    Passivation,
+    Queue,
+    Settings,
+    Workflow,
+    current_workflow,
+    job,
+    shutdown_on_signals,
+    step,
+)
+from casty_trio.settings import ActorSettings, DetectorSettings, EntitySettings, LinkSettings
+from casty_trio.sql import first_time_sync, prune_calls_sync
+from tests.tools.soak.samples import sample_process
+
+RETENTION: Final = 60
+PRUNE_INTERVAL: Final = 10
+CUSTOMERS: Final = 7
+
+SETTINGS: Final = Settings(
+    entities=EntitySettings(keep_deleted=10),
+    # A busy machine must not look like a fault.
+    actors=ActorSettings(blocked_after=20),
+    detector=DetectorSettings(pause=20),
+    link=LinkSettings(handshake_timeout=20, dead_after=40, gone_after=60),
+)
+SOON: Final = Passivation(idle=5)
+JOBS: Final = Queue(limit=8, name="jobs")
+
+_connection_lock: Final = threading.Lock()
+
+
+def customer_of(number: int) -> str:
+    return f"customer-{number % CUSTOMERS}"
+
+
+@cache
+def _connect() -> psycopg.Connection[Any]:
+    return psycopg.connect(os.environ["SOAK_DATABASE"], autocommit=True)
+
+
+@contextmanager
+def transaction() -> Generator[psycopg.Connection[Any]]:
+    """Open a transaction on the one connection of this process to the program's own table."""
+    with _connection_lock, _connect().transaction():
+        yield _connect()
+
+
+def add_to_total(name: str, amount: int) -> None:
+    # Deploys interrupt no step, so even a repetition that `first_time` notices has to show.
+    with transaction() as connection:
+        total = name if first_time_sync(connection, current_workflow().call_id) else f"{name}, repeated"
+        upsert = (
+            "INSERT INTO totals VALUES (%s, %s) ON CONFLICT (name) DO UPDATE SET amount = totals.amount + excluded.amount"
+        )
+        connection.execute(upsert, [total, amount])
+
+
+# --- Actors and entities ----------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True)
+class Echo:
+    number: int
+    reply_to: ActorRef[int]
+
+
+def session(_: str) -> Behavior[Echo]:
+    def reply(ctx: ActorContext[Echo], message: Echo) -> Behavior[Echo]:
+        message.reply_to.tell(message.number)
+        return Behaviors.stopped()
+
+    def delegate(ctx: ActorContext[Echo], message: Echo) -> None:
+        ctx.spawn(Behaviors.receive(reply)).tell(message)
+
+    return Behaviors.receive(delegate)
+
+
+@dataclass
+class Balance:
+    amount: int = 0
+
+
+@dataclass(frozen=True)
+class Deposited:
+    amount: int
+
+
+class Account(Entity[Balance], event_retention=RETENTION, num_shards=12):
+    """The id is the name of a total."""
+
+    async def deposit(self, amount: int) -> None:
+        self.state.amount += amount
+        self.ctx.emit(Deposited(amount))
+
+
+class Cart(Entity[Balance], index=["amount"], passivation=SOON, num_shards=12):
+    """Each round has a new cart, which a timer deletes."""
+
+    async def fill(self, amount: int) -> None:
+        self.state.amount += amount
+        self.ctx.schedule("expiry", 2, self.expire)
+
+    async def expire(self) -> None:
+        self.ctx.tell(self.ctx.entity(Account, "carts").deposit, self.state.amount)
+        self.ctx.delete()
+
+
+# --- Workflows and jobs -----------------------------------------------------------------------------------------------
+
+
+@job(queue=JOBS, retention=RETENTION)
+def count(name: str, amount: int) -> int:
+    add_to_total(name, amount)
+    return amount
+
+
+@job(retention=RETENTION)
+def count_in_second_attempt(amount: int) -> int:
+    if current_workflow().attempt == 1:
+        raise ConnectionError("a planned failure")
+    return count("second attempts", amount)
+
+
+@job(retention=RETENTION)
+def count_after_retry(amount: int) -> int:
+    with transaction() as connection:
+        is_first_run = first_time_sync(connection, current_workflow().id)
+    if is_first_run:
+        raise ApplicationError("a planned failure")
+    return count("retries", amount)
+
+
+@job(retention=RETENTION, process=True)
+def count_in_process(amount: int) -> int:
+    return count("processes", amount)
+
+
+@job(retention=RETENTION, schedule=Every(seconds=PRUNE_INTERVAL))
+def prune() -> None:
+    add_to_total("scheduled", 1)
+    with transaction() as connection:
+        prune_calls_sync(connection, older_than=timedelta(seconds=RETENTION))
+
+
+@dataclass(frozen=True)
+class Approval:
+    amount: int
+
+
+class Order(Workflow[int, int], queue=Queue(limit=20, limit_per_key=3), retention=RETENTION):
+    async def run(self, number: int) -> int:
+        amount = (await self.ctx.receive(Approval)).amount
+        await self.ctx.gather(self.charge(amount), self.ctx.child(count, count.arguments("children", amount)))
+        await self.ctx.sleep(number % 9)  # the longer waits leave the memory
+        await self.ctx.entity(Account, "orders").deposit(amount)
+        return amount
+
+    @step
+    async def charge(self, amount: int) -> None:
+        await self.ctx.entity(Account, "steps", idempotency_key=self.ctx.call_id).deposit(amount)
+
+
+async def run_node(name: str, samples: Path) -> None:
+    store = os.environ["SOAK_DATABASE"]
+    async with ClusteredActorSystem("soak", store=store, settings=SETTINGS) as system, shutdown_on_signals(system):
+        system.spawn(Behaviors.sharded(session, num_shards=12, passivation=SOON), "session")
+        served: list[Any] = [
+            Account,
+            Cart,
+            Order,
+            count,
+            count_in_second_attempt,
+            count_after_retry,
+            count_in_process,
+            prune,
+        ]
+        for each in served:
+            system.serve(each)
+        os.write(1, b"serving")
+        await sample_process(name, samples)
+
+
+def main(name: str, samples: str, loop: str) -> None:
+    logging.basicConfig(level="WARNING", format=f"%(asctime)s {name} %(levelname)s %(message)s")
+    anyio.run(run_node, name, Path(samples), backend=loop)
