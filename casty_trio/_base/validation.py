@@ -182,23 +182,6 @@ Flag = Annotated[bool, check_flag]
 Port = Annotated[int, partial(check_port, minimum=1)]
 
 
-def check_addresses(what: str, value: Iterable[object]) -> tuple[tuple[str, int], ...]:
-    """Validate the argument named ``what`` as pairs of host and port, and return them without duplicates."""
-    allowed = "addresses, each a host and a port such as ('10.0.0.1', 25520) or system.self_node.address"
-    if isinstance(value, str | bytes) or not isinstance(value, Iterable):
-        refuse(what, value, allowed)
-    found: dict[tuple[str, int], None] = {}
-    for each in value:
-        pair: list[Any] = [*cast("Iterable[object]", each)] if isinstance(each, tuple | list) else []
-        if len(pair) != 2 or not pair[0]:
-            refuse(what, value, allowed)
-        host, port = pair
-        check_host(f"a host in {what}", host)
-        check_port(f"a port in {what}", port, minimum=1)
-        found[host, port] = None
-    return tuple(found)
-
-
 def check_roles(what: str, value: Iterable[object] | None) -> tuple[str, ...]:
     """Validate the argument named ``what`` as node roles, and return them sorted and without duplicates; () for None."""
     value = () if value is None else value

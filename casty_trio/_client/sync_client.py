@@ -35,9 +35,9 @@ from casty_trio._base.interfaces.workflow_handle import (
     WorkflowStatus,
 )
 from casty_trio._base.recurrence import Cron, Every
-from casty_trio._base.refs.address import AddressMap
+from casty_trio._base.refs.address import AddressMap, check_addresses
 from casty_trio._base.settings import Settings, SettingsSection
-from casty_trio._base.validation import check_addresses, check_given, check_seconds, check_types, refuse
+from casty_trio._base.validation import check_given, check_seconds, check_types, refuse
 from casty_trio._client.client import ClusterClient
 from casty_trio._client.sync_connection import SyncConnection
 from casty_trio._durable.entities.entity import Entity

@@ -8,9 +8,8 @@ import pytest
 
 from casty_trio import ActorRef, Behaviors
 from casty_trio._actors.behaviors.behavior import behavior_message_types
-from casty_trio._base.refs.address import checked_address_map
+from casty_trio._base.refs.address import check_addresses, checked_address_map
 from casty_trio._base.validation import (
-    check_addresses,
     check_given,
     check_hook,
     check_host,

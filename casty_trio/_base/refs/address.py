@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable
+from typing import Any, cast
 from urllib.parse import quote, unquote
 
 import msgspec
 
 from casty_trio._base.connection_strings import safe_repr
-from casty_trio._base.validation import refuse
+from casty_trio._base.validation import check_host, check_port, refuse
 from casty_trio.errors import SettingsError
 
 AddressMap = Callable[[str, int], tuple[str, int]]
@@ -109,6 +110,25 @@ class ActorAddress(msgspec.Struct, frozen=True, order=True):
 
     def __str__(self) -> str:
         return self.uri
+
+
+def check_addresses(what: str, value: Iterable[object]) -> tuple[tuple[str, int], ...]:
+    """Validate the argument named ``what`` as addresses of nodes, and return their hosts and ports without duplicates."""
+    allowed = "addresses, each a host and a port such as ('10.0.0.1', 25520) or node.address"
+    if isinstance(value, str | bytes) or not isinstance(value, Iterable):
+        refuse(what, value, allowed)
+    found: dict[tuple[str, int], None] = {}
+    for each in value:
+        pair: list[Any] = [*cast("Iterable[object]", each)] if isinstance(each, tuple | list) else []
+        if isinstance(each, ActorAddress):
+            pair = [each.host, each.port]
+        if len(pair) != 2 or not pair[0]:
+            refuse(what, value, allowed)
+        host, port = pair
+        check_host(f"a host in {what}", host)
+        check_port(f"a port in {what}", port, minimum=1)
+        found[host, port] = None
+    return tuple(found)
 
 
 def format_address(host: str, port: int) -> str:

@@ -19,11 +19,11 @@ from casty_trio._base.env import Env, RealEnv
 from casty_trio._base.errors import DiscoveryError
 from casty_trio._base.failure_guards import split_failure
 from casty_trio._base.failures import describe_error
+from casty_trio._base.refs.address import ActorAddress, check_addresses
 from casty_trio._base.validation import (
     Interval,
     Port,
     Text,
-    check_addresses,
     check_fields,
     check_instance,
     import_extra,
@@ -33,7 +33,7 @@ from casty_trio._base.validation import (
 Lookup = Callable[[], Awaitable[Iterable[tuple[str, int]]]]
 """An async function that returns host and port of the nodes that it finds now, maybe none."""
 
-Addresses = Iterable[tuple[str, int]] | Lookup
+Addresses = Iterable[tuple[str, int] | ActorAddress] | Lookup
 """Host and port of some nodes, or a discovery that finds them."""
 
 OptionalEnv = Annotated[Env | None, partial(check_instance, kind=Env)]
