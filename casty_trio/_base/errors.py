@@ -56,10 +56,7 @@ class SelfAskError(CircularAskError):
 
 
 class BroadcastAskTimeoutError(BroadcastAskError, AskTimeoutError):
-    """Some members did not reply to an ask of all members within the timeout, and there was no other error.
-
-    `ask_or_none` returns None in this case.
-    """
+    """Some members did not reply to an ask of all members within the timeout, and there was no other error."""
 
 
 class DeathPactError(CastyError):

@@ -6,7 +6,7 @@ import anyio
 import pytest
 from trio.testing import MockClock
 
-from casty_trio import ActorContext, ActorRef, ActorStoppedError, AskTimeoutError, Behaviors, UsageError
+from casty_trio import ActorStoppedError, AskTimeoutError, UsageError
 from casty_trio._actors.asks.ask import AskSlot
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Get, counter, silent
@@ -40,32 +40,13 @@ async def test_watching_ask_leaves_no_watcher_after_its_reply() -> None:
         assert not replying.cell.extras.watches.watchers
 
 
-async def test_ask_or_none_returns_none_only_after_a_timeout(autojump_clock: MockClock) -> None:
+async def test_watching_ask_of_a_living_actor_times_out(autojump_clock: MockClock) -> None:
     """L5: while the asked actor lives, a watching ask waits for its time-out too."""
     async with checked_system() as system:
         ref = system.spawn(silent())
         with pytest.raises(AskTimeoutError):
             await system.ask(ref, Get, timeout=3, watch=True)
         assert anyio.current_time() == 3
-        assert await system.ask_or_none(ref, Get, timeout=2) is None
-        assert anyio.current_time() == 5
-        await system.stop(ref)
-        with pytest.raises(ActorStoppedError):
-            await system.ask_or_none(ref, Get)
-        reply: int | None = await system.ask_or_none(system.spawn(counter(4)), Get)
-        assert reply == 4
-
-
-async def test_actor_can_use_ask_or_none(autojump_clock: MockClock) -> None:
-    """By its context, and by the system of the context."""
-
-    async def forward(ctx: ActorContext[ActorRef[object]], reply_to: ActorRef[object]) -> None:
-        reply_to.tell([await asker.ask_or_none(ref, Get, timeout=1) for asker in (ctx, ctx.system)])
-
-    async with checked_system() as system:
-        ref = system.spawn(silent())
-        replies: object = await system.ask(system.spawn(Behaviors.receive(forward)), lambda reply_to: reply_to)
-        assert replies == [None, None]
 
 
 async def test_reply_ref_cannot_be_asked_with_watch() -> None:

@@ -9,7 +9,7 @@ import pytest
 from trio.testing import MockClock
 
 from casty_trio import ActorSystem, Behavior, Behaviors, UsageError
-from casty_trio.errors import SettingsError, SystemClosedError
+from casty_trio.errors import AskTimeoutError, SettingsError, SystemClosedError
 from casty_trio.events import ActorFailed, DeadLetter
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Get, Ref, assert_no_message_lost, recorder, silent
@@ -45,8 +45,10 @@ async def test_invalid_interval_of_a_timer_fails_the_actor(kind: str) -> None:
 async def test_times_can_be_integers_zero_or_infinite(autojump_clock: MockClock) -> None:
     async with checked_system() as system:
         ref = system.spawn(recorder([]))
-        assert await system.ask_or_none(ref, Get, timeout=1) is None
-        assert await system.ask_or_none(ref, Get, timeout=0) is None
+        with pytest.raises(AskTimeoutError):
+            await system.ask(ref, Get, timeout=1)
+        with pytest.raises(AskTimeoutError):
+            await system.ask(ref, Get, timeout=0)
         await system.stop(ref, grace=math.inf)
 
 

@@ -16,7 +16,7 @@ from casty_trio import (
     OneForOneStrategy,
     Terminated,
 )
-from casty_trio.errors import StashFullError
+from casty_trio.errors import AskTimeoutError, StashFullError
 from casty_trio.events import ActorFailed, DeadLetter
 from casty_trio.settings import ActorSettings
 from casty_trio.testing import wait_all_tasks_blocked
@@ -85,7 +85,10 @@ async def test_stashed_asks_keep_their_deadlines(autojump_clock: MockClock) -> N
         ref = system.spawn(stashing_actor(log))
 
         async def ask(tag: str, timeout: float) -> None:
-            replies.append(await system.ask_or_none(ref, lambda reply_to: Get(reply_to, tag), timeout=timeout))
+            try:
+                replies.append(await system.ask(ref, lambda reply_to: Get(reply_to, tag), timeout=timeout))
+            except AskTimeoutError:
+                replies.append(None)
 
         async with anyio.create_task_group() as nursery:
             nursery.start_soon(ask, "short", 1)
@@ -146,7 +149,8 @@ async def test_asks_that_have_timed_out_take_no_room_in_the_stash(autojump_clock
         failures = collect_events(system, ActorFailed)
         ref = system.spawn(stashing_actor(log))
         for _ in range(5):
-            assert await system.ask_or_none(ref, Get, timeout=1) is None
+            with pytest.raises(AskTimeoutError):
+                await system.ask(ref, Get, timeout=1)
         ref.tell("kept")
         ref.tell("open")
         await wait_all_tasks_blocked()

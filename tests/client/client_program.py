@@ -22,7 +22,7 @@ async def program(port: int, prefix: str, report: Callable[..., None]) -> None:
         carts: Carts = client.entity_ref("cart", num_shards=SHARDS)
         entity_id = f"{prefix}-one"
         for number in range(5):
-            client.tell(carts, ShardEnvelope(entity_id, Put(number)))
+            carts.tell(ShardEnvelope(entity_id, Put(number)))
         await carts.send(ShardEnvelope(entity_id, Fill(bytes(200_000))))
         report("numbers", await client.ask(carts, entity_request(entity_id, GetAll)))
         report("name", (await client.ask(carts, entity_request(f"{prefix}-two", Name))).removeprefix(prefix))

@@ -287,24 +287,6 @@ def test_ask_ends_exactly_at_its_timeout(timeout: float) -> None:
     run_node_and_client(scenario)
 
 
-def test_ask_or_none_of_a_client_returns_none_after_a_timeout() -> None:
-    """As on a node. The context of a local actor has the method, too."""
-    replies = list[object]()
-
-    async def ask_twice(ctx: Ctx, one: ActorRef[Any]) -> None:
-        replies.extend([await ctx.ask_or_none(one, Ignore, timeout=1.0), await ctx.ask_or_none(one, GetAll)])
-
-    async def scenario(sim: Simulation, node: Node, client: ClusterClient, carts: Carts) -> None:
-        one = client.entity_ref("cart", "a")
-        assert await client.ask_or_none(one, Ignore, timeout=1.0) is None
-        assert await client.ask_or_none(one, GetAll) == ()
-        client.spawn(Behaviors.receive(ask_twice)).tell(one)
-        await trio.sleep(2)
-        assert replies == [None, ()]
-
-    run_node_and_client(scenario)
-
-
 @pytest.mark.extended
 def test_concurrent_asks_end_at_their_own_timeouts() -> None:
     """L5: five hundred asks in random order, a third of which get a reply before."""

@@ -52,11 +52,10 @@ async def test_client_refuses_calls_from_other_threads(node: NodeInThread, backe
         carts: Carts = client.entity_ref("cart", num_shards=SHARDS)
         local: ActorRef[Any] = client.spawn(Behaviors.receive(reply_with_name), "local")
         path = client.service_ref("/somebody")
-        messages: list[tuple[ActorRef[Any], object]] = [(carts, put := ShardEnvelope("a", Put(1)))]
+        messages: list[tuple[ActorRef[Any], object]] = [(carts, ShardEnvelope("a", Put(1)))]
         messages += [(local, Put(1)), (path, Put(1))]
         sync_calls: list[Callable[[], object]] = [
             *(partial(ref.tell, message) for ref, message in messages),
-            partial(client.tell, carts, put),
             partial(client.send, "/somebody", Put(1)),
             partial(client.send_to_all, "/somebody", Put(1)),
             partial(client.publish, "topic", Put(1)),

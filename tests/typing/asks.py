@@ -32,9 +32,6 @@ async def factory(
     assert_type(await ctx.ask(ref, get), int)
     assert_type(await client.ask(region, get_a), int)
     assert_type(await system.ask(ref, Get), int)  # a class can be the function
-    assert_type(await ctx.ask_or_none(ref, Get), int | None)
-    assert_type(await ctx.system.ask_or_none(ref, Get), int | None)
-    assert_type(await client.ask_or_none(region, get_a), int | None)
 
 
 async def bound_variable(

@@ -30,9 +30,7 @@ async def asked(
     assert_type(await system.ask(broadcast, get), tuple[int, ...])
     assert_type(await ctx.ask(broadcast, get), tuple[int, ...])
     assert_type(await ctx.system.ask(broadcast, get), tuple[int, ...])
-    assert_type(await node.ask_or_none(broadcast, get), tuple[int, ...] | None)
     assert_type(await node.ask(one, get), int)
-    assert_type(await node.ask_or_none(one, get), int | None)
     print(by_node)
 
     wrong: tuple[str, ...] = await node.ask(broadcast, lambda r: Get(reply_to=r))  # type: ignore[arg-type] # pyright: ignore[reportArgumentType]

@@ -10,7 +10,6 @@ def by_class(client: ClusterClient) -> None:
     adders = client.entity_ref("adder", num_shards=10, message_type=Add)
     assert_type(adders, ActorRef[ShardEnvelope[Add]])
     adders.tell(ShardEnvelope("a", Add(1)))
-    client.tell(adders, ShardEnvelope("a", Add(1)))
 
     adders.tell(ShardEnvelope("a", "text"))  # type: ignore[arg-type] # pyright: ignore[reportArgumentType]
     adders.tell(Add(1))  # type: ignore[arg-type] # pyright: ignore[reportArgumentType]

@@ -134,7 +134,7 @@ def test_ask_returns_one_reply_per_member_sorted_by_address() -> None:
                 system = nodes.systems[name]
                 assert [member.node_id for member in system.members] == list(THREE)
                 assert await system.ask(broadcast_ref(nodes, name), Count) == (1, 2, 3)
-                assert await system.ask_or_none(broadcast_ref(nodes, name), Count) == (1, 2, 3)
+                assert await system.ask(broadcast_ref(nodes, name), Count) == (1, 2, 3)
 
     run(scenario)
 
@@ -229,7 +229,8 @@ def test_ask_timeout_carries_the_replies_received_in_time() -> None:
             assert isinstance(caught.value, AskTimeoutError)
             assert [member.node_id for member in caught.value.replies] == ["n1", "n3"]
             assert [member.node_id for member in caught.value.missing] == ["n2"]
-            assert await system.ask_or_none(ref, Count, timeout=2.0) is None
+            with pytest.raises(AskTimeoutError):
+                await system.ask(ref, Count, timeout=2.0)
             assert system.report().open_asks == 0
 
     run(scenario)

@@ -24,6 +24,7 @@ from casty_trio import (
     UsageError,
 )
 from casty_trio._base.errors import SelfAskError
+from casty_trio.errors import AskTimeoutError
 from casty_trio.events import DeadLetter, Lagged
 from casty_trio.settings import EntitySettings
 from casty_trio.testing import Simulation, simulate
@@ -142,7 +143,8 @@ def test_ask_of_a_passivating_entity_times_out() -> None:
         send(region, "a", 2, work=5.0)
         await trio.sleep(0.1)
         asked_at = trio.current_time()
-        assert await system.ask_or_none(region, actor_number("a"), timeout=1.0) is None
+        with pytest.raises(AskTimeoutError):
+            await system.ask(region, actor_number("a"), timeout=1.0)
         assert trio.current_time() == asked_at + 1.0
         await trio.sleep(10)
         assert diary.handled("a") == [1, 2]
@@ -542,7 +544,8 @@ def test_stashed_ask_that_timed_out_does_not_prevent_passivation() -> None:
     async def scenario(sim: Simulation) -> None:
         async with make_node(sim) as system:
             region = system.spawn(Behaviors.sharded(behavior, passivation=Passivation(idle=10.0)), "cart")
-            assert await system.ask_or_none(region, lambda reply_to: ShardEnvelope("a", reply_to), timeout=1.0) is None
+            with pytest.raises(AskTimeoutError):
+                await system.ask(region, lambda reply_to: ShardEnvelope("a", reply_to), timeout=1.0)
             await trio.sleep(30)
             assert system.report().type("cart").running == 0
 

@@ -10,7 +10,7 @@ import trio
 
 from casty_trio import ActorContext, Behavior, Behaviors, MailboxFullError, NodeDownedError, Settings, UsageError
 from casty_trio._cluster.membership.service import ClusterService
-from casty_trio.errors import UnsupportedTypeError
+from casty_trio.errors import AskTimeoutError, UnsupportedTypeError
 from casty_trio.settings import SingletonSettings
 from casty_trio.testing import Conditions, Simulation
 from tests.cluster.membership.simulated_clusters import PORT, cluster, run
@@ -348,7 +348,8 @@ def test_only_nodes_with_the_role_run_the_singleton() -> None:
             await leave(nodes, "n2")
             assert await nodes.systems["n1"].ask(refs["n1"], where, timeout=20.0) == "n3"
             await leave(nodes, "n3")
-            assert await nodes.systems["n1"].ask_or_none(refs["n1"], where, timeout=20.0) is None
+            with pytest.raises(AskTimeoutError):
+                await nodes.systems["n1"].ask(refs["n1"], where, timeout=20.0)
         assert log.most == 1
 
     run(scenario)

@@ -23,7 +23,14 @@ from casty_trio import (
     ShardEnvelope,
 )
 from casty_trio._actors.asks.idempotency_keys import KEY_LIFETIME
-from casty_trio.errors import KeyReusedError, ReplyNotSentError, RequestRefusedError, SettingsError, StoreUnavailableError
+from casty_trio.errors import (
+    AskTimeoutError,
+    KeyReusedError,
+    ReplyNotSentError,
+    RequestRefusedError,
+    SettingsError,
+    StoreUnavailableError,
+)
 from casty_trio.events import DeadLetter
 from casty_trio.testing import Simulation, simulate
 from tests.durable.engine.accounts import Balance, Command, Deposit, FaultyStore, account, account_entity, deposit
@@ -111,7 +118,8 @@ async def test_ask_whose_commit_has_an_unknown_result_takes_effect_once(system: 
     ann = system.spawn(account("ann"))
     await system.ask(ann, Balance)
     store.failures, store.open_gate = ["after"], anyio.Event()
-    assert await system.ask_or_none(ann, deposit(5), idempotency_key="a", timeout=0.1) is None
+    with pytest.raises(AskTimeoutError):
+        await system.ask(ann, deposit(5), idempotency_key="a", timeout=0.1)
     store.open_gate.set()
     assert (await system.ask(ann, deposit(5), idempotency_key="a"), await system.ask(ann, Balance)) == (5, 5)
 
