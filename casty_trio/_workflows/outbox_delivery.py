@@ -25,7 +25,7 @@ from casty_trio._stores.runs.outbox import UNDELIVERABLE, decode_command
 from casty_trio._stores.runs.records import CommandResult, RunCommand, RunRow
 from casty_trio._stores.state_store import StateStore
 from casty_trio._workflows.commands import ID_IN_USE
-from casty_trio._workflows.worker.failure_reports import WorkflowFailureReporter
+from casty_trio._workflows.worker.run.failure_reports import WorkflowFailureReporter
 from casty_trio.errors import StoreUnavailableError
 
 POLL_INTERVAL: Final = 1.0

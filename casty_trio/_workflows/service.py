@@ -22,7 +22,7 @@ from casty_trio._workflows.loop.startup_check import check_loop
 from casty_trio._workflows.processes.pool import ProcessPool, check_libraries, refuse_in_child
 from casty_trio._workflows.steps.limits import NodeLimits
 from casty_trio._workflows.steps.rate_waiters import NodeRates
-from casty_trio._workflows.worker.served_type import ServedType
+from casty_trio._workflows.worker.run.served_type import ServedType
 from casty_trio._workflows.worker.worker import Worker
 from casty_trio._workflows.workflow_options import WorkflowOptions
 from casty_trio._workflows.workflow_type import WorkflowType, workflow_type_of

@@ -16,7 +16,7 @@ from casty_trio._workflows.context import current_workflow
 from casty_trio._workflows.jobs.job import Job, job
 from casty_trio._workflows.steps.attempts import Attempt, current_step
 from casty_trio._workflows.steps.decorator import check_size
-from casty_trio._workflows.worker.attempt_history import with_error
+from casty_trio._workflows.worker.run.attempt_history import with_error
 from casty_trio._workflows.workflow_type import ANNOUNCE_FAILURE, KEEPS_HISTORY
 from casty_trio.django._framework import task_base, task_signals, tasks
 from casty_trio.django._options import TaskOptions

@@ -12,7 +12,7 @@ import trio
 
 from casty_trio import AskError
 from casty_trio._base.errors import HandlerTimeoutError
-from casty_trio._workflows.worker.phase_transitions import CRASHED
+from casty_trio._workflows.worker.run.phase_transitions import CRASHED
 from casty_trio.errors import CircularAskError, KeyReusedError, StaleOwnerError
 from casty_trio.events import ActorFailed, Event
 from casty_trio.testing._simulation import WALL_TIME_AT_START

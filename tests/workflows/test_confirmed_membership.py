@@ -8,7 +8,7 @@ import pytest
 
 from casty_trio._base.event_loop import current_time
 from casty_trio._base.interfaces.member import Member, MemberStatus
-from casty_trio._workflows.worker.ownership_guard import CONFIRMED_FOR, OwnershipGuard
+from casty_trio._workflows.worker.exchange.ownership_guard import CONFIRMED_FOR, OwnershipGuard
 
 pytestmark = pytest.mark.anyio
 

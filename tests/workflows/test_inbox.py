@@ -12,7 +12,7 @@ import pytest
 
 from casty_trio import ClusteredActorSystem, Entity, MemoryStore, Queue, Workflow, step
 from casty_trio._stores.runs.records import MAX_UNREAD
-from casty_trio._workflows.worker.store_clock import StoreClock
+from casty_trio._workflows.worker.exchange.store_clock import StoreClock
 from casty_trio.errors import WorkflowInboxFullError, WorkflowPausedError
 from tests.node.monitoring.test_jobs import problems
 from tests.stores.postgres import new_database

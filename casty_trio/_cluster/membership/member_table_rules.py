@@ -106,7 +106,7 @@ class TableWatcher:
         """The rows of the nodes that have joined the cluster."""
         return [row for row in self.table.rows if row.joined]
 
-    def stands_still(self, uid: int) -> bool:
+    def is_stalled(self, uid: int) -> bool:
         return self._unchanged.get(uid, 0) >= STILL_AFTER
 
     # --- Reads --------------------------------------------------------------------------------------------------------
@@ -158,7 +158,7 @@ class TableWatcher:
 
         Returns None until the heartbeat counters of all stored members have stopped growing.
         """
-        if not all(self.stands_still(row.uid) for row in self.members):
+        if not all(self.is_stalled(row.uid) for row in self.members):
             return None
         others = [row.uid for row in self.table.rows if row.uid != self._row.uid]
         change = self._change(self._joined_row(), others, still=[row.uid for row in self.members])
@@ -187,7 +187,7 @@ class TableWatcher:
             self._waited = 0
         if not suspects.uids.isdisjoint(others) and self._waited >= self._patience(suspects):
             return self.removal(suspects.uids - {self._row.uid})
-        still = [uid for uid in others if self.stands_still(uid) and (uid in suspects.uids or view.member(uid) is None)]
+        still = [uid for uid in others if self.is_stalled(uid) and (uid in suspects.uids or view.member(uid) is None)]
         return self._change(removed=still, still=still) if still else None
 
     def is_majority(self, suspects: Suspects) -> bool:

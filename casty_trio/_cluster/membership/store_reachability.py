@@ -71,7 +71,7 @@ class StoreContact:
         pending: the last decision against unreachable members, while it is valid.
         downed: the members that were declared down, until their rows are deleted.
         surveys: the nodes that have recently asked this node for its cluster, or reported theirs.
-        still_counters: the other members whose heartbeat counters had stopped growing in the last table.
+        stalled_members: the other members whose heartbeat counters had stopped growing in the last table.
         loss: the reports that this node has lost the store.
         on_loss_reported: functions that are called after each such report. A member sends one per second.
     """
@@ -85,7 +85,7 @@ class StoreContact:
         self.pending: PendingDecision | None = None
         self.downed: set[int] = set()
         self.surveys: dict[Address, LastSurvey] = {}
-        self.still_counters: frozenset[int] = frozenset()
+        self.stalled_members: frozenset[int] = frozenset()
         self.loss: ReportedLoss = ReportedLoss()
         self.on_loss_reported: list[Callable[[], None]] = []
         self._node = node
@@ -137,17 +137,17 @@ class StoreContact:
 
     def is_reached_by(self, uid: int) -> bool:
         """Whether a member seems to reach the store. The loss of the store is noticed after about 7 seconds."""
-        return uid in self._members_with_store if self.has_lost_store("") else uid not in self.still_counters
+        return uid in self._members_with_store if self.has_lost_store("") else uid not in self.stalled_members
 
-    def report_still_counters(self, uids: Sequence[int]) -> None:
+    def report_stalled_members(self, uids: Sequence[int]) -> None:
         """Notify the members whose heartbeat counters in the store have stopped growing: they may have lost the store."""
-        self.still_counters = frozenset(uids)
+        self.stalled_members = frozenset(uids)
         for uid in uids:
             self._send(self._members[uid].address, uid, CounterStandsStill())
 
     def report_owned_runs(self, uid: int) -> None:
         """Notify a member that has lost the store that it owns workflows there."""
-        if uid in self._members and self.has_recent_table(self._now()):  # otherwise, `still_counters` is outdated
+        if uid in self._members and self.has_recent_table(self._now()):  # otherwise, `stalled_members` is outdated
             self._send(self._members[uid].address, uid, CounterStandsStill(owns_runs=True))
 
     def note_still_counter(self, reporter: int, report: CounterStandsStill) -> bool:

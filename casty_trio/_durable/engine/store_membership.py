@@ -189,7 +189,7 @@ class StoreMembership:
         cluster.node.heartbeats = 0 if self._watcher.own_row is None else self._watcher.own_row.counter
         self._apply(started_at, known)
         if increases:
-            cluster.store.report_still_counters([uid for uid in cluster.by_uid if self._watcher.stands_still(uid)])
+            cluster.store.report_stalled_members([uid for uid in cluster.by_uid if self._watcher.is_stalled(uid)])
         return self._next_change()
 
     async def _write(self, change: MemberChange) -> None:

@@ -41,7 +41,7 @@ from casty_trio._workflows.records import (
     workers_for,
 )
 from casty_trio._workflows.replay.execution import REMEDY
-from casty_trio._workflows.worker.step_retries import STEP_REMEDY
+from casty_trio._workflows.worker.run.step_retries import STEP_REMEDY
 from casty_trio.errors import DecodeError
 
 MAX_ENTRIES: Final = 50

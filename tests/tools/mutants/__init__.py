@@ -1119,7 +1119,7 @@ MUTANTS = [
         "C11-founding",
         "a new node that reaches no member founds a second cluster",
         "sim/test_stored_members.py::test_new_node_that_is_cut_off_founds_no_cluster",
-        ("TableWatcher.founding", "self.stands_still(row.uid)", "self._unchanged"),
+        ("TableWatcher.founding", "self.is_stalled(row.uid)", "self._unchanged"),
     ),
     _mutant(
         "C13-stays",

@@ -13,7 +13,7 @@ import pytest
 
 from casty_trio import Backoff, ClusteredActorSystem, Every, Queue, Workflow, WorkflowContext, step
 from casty_trio._workflows.steps import limits
-from casty_trio._workflows.worker import stopping
+from casty_trio._workflows.worker.exchange import stopping
 from casty_trio.settings import WorkflowSettings
 from casty_trio.testing import TestSystem
 from tests.workflows.worker.chores import eventually

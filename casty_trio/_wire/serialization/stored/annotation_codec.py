@@ -110,7 +110,7 @@ class AnnotationCodec:
 
     def add_notes(self, body: bytes, *, defaults: bool = False) -> bytes:
         """Return the stored form of a body. `load_argument` needs the ``defaults``."""
-        return self._stored_type().add_notes(body, defaults=defaults)
+        return self._notes_codec().add_notes(body, defaults=defaults)
 
     def without_notes(self, stored: bytes) -> bytes:
         """Return the body of a stored value as it was written."""
@@ -118,9 +118,9 @@ class AnnotationCodec:
 
     def upcast(self, stored: bytes) -> bytes:
         """Return the body of a stored value in the versions of this program. See `NotesCodec.upcast` for errors."""
-        return self._stored_type().upcast(stored)
+        return self._notes_codec().upcast(stored)
 
-    def _stored_type(self) -> NotesCodec:
+    def _notes_codec(self) -> NotesCodec:
         if not self._is_type_checked:  # values that are only sent need no warning
             self._is_type_checked = True
             self._codec.warn_of_nested_upcasters(self._type)

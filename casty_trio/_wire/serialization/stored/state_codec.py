@@ -111,7 +111,7 @@ class StateCodec:
         self._for_readers: dict[type, bool] = {}  # the same for `register_for_readers`
         self._checked_states: set[tuple[Any, ...]] = set()
         self._fingerprints: dict[tuple[Any, ...], bytes] = {}
-        self._stored_types: dict[type, NotesCodec] = {}
+        self._notes_codecs: dict[type, NotesCodec] = {}
         self._foreign = foreign
         self._warn = warn
         self._warned: set[Hashable] = set()
@@ -132,7 +132,7 @@ class StateCodec:
         if not self._for_readers.get(cls):
             self._for_readers[cls] = self.codec.registry.register([cls], declares=False)
         if not is_repeated:
-            self.warn_of_nested_upcasters(self._stored_type(cls))
+            self.warn_of_nested_upcasters(self._notes_codec(cls))
 
     def check_state_types(self, *types: Any) -> None:
         """Raise an `UnsupportedTypeError` if all states would share a container of a class. Repeated calls cost little."""
@@ -228,7 +228,7 @@ class StateCodec:
         # The library's own messages only carry the program's values, which have their own notes.
         name, version, body = decode_row(stored)
         cls = self.codec.registry.by_name[name].cls
-        if not cls.__module__.startswith("casty_trio.") and (defaults := self._stored_type(cls).default_hashes):
+        if not cls.__module__.startswith("casty_trio.") and (defaults := self._notes_codec(cls).default_hashes):
             stored = encode((name, version, msgspec.Raw(join_notes(ClassNotes(defaults=defaults), bytes(body)))))
         return stored if context is None else encode((*decode_row(stored), context))
 
@@ -247,7 +247,7 @@ class StateCodec:
         # Use this system's class: after a reload of its module, a newer class with this name may have other upcasters.
         cls = self.codec.registry.class_named(name) or object
         if cls in CONTAINERS:
-            body = self._stored_type(cls).add_notes(body)
+            body = self._notes_codec(cls).add_notes(body)
         return encode((name, 1 + len(upcasters_of(cls)), msgspec.Raw(body)))
 
     def decode(self, stored: bytes, expected: Any = None) -> Any:
@@ -271,13 +271,13 @@ class StateCodec:
         cls = self.codec.registry.class_named(name)
         if cls is None:  # decoding reports that
             return name, bytes(body)
-        bare = self._stored_type(cls).upcast(bytes(body)) if cls in CONTAINERS else split_notes(bytes(body))[1]
+        bare = self._notes_codec(cls).upcast(bytes(body)) if cls in CONTAINERS else split_notes(bytes(body))[1]
         return name, upcast_object(name, upcasters_of(cls), bare, version)
 
-    def _stored_type(self, cls: type) -> NotesCodec:
-        if cls not in self._stored_types:
-            self._stored_types[cls] = NotesCodec(self.codec, cls)
-        return self._stored_types[cls]
+    def _notes_codec(self, cls: type) -> NotesCodec:
+        if cls not in self._notes_codecs:
+            self._notes_codecs[cls] = NotesCodec(self.codec, cls)
+        return self._notes_codecs[cls]
 
     def comparable(self, stored: bytes) -> Hashable:
         """Return a key by which encoded items of a set are compared: the decoded item, or its bytes if decoding fails.

@@ -25,13 +25,13 @@ from casty_trio._workflows.records import Phase, RunOutcome, WorkflowState, enco
 from casty_trio._workflows.replay.execution import PauseReason
 from casty_trio._workflows.steps.attempts import StepAttempts, StepNode, StepOwner
 from casty_trio._workflows.steps.limits import TURN
-from casty_trio._workflows.worker.failure_reports import WorkflowFailureReporter
-from casty_trio._workflows.worker.inputs import MAX_LONE_CRASHES, RunInputs, forced_end, is_cancelled_by_force
-from casty_trio._workflows.worker.loading import RunLoader
-from casty_trio._workflows.worker.phase_transitions import complete
-from casty_trio._workflows.worker.served_type import ServedType
-from casty_trio._workflows.worker.set_aside_calls import SetAsideCalls
-from casty_trio._workflows.worker.transaction import WorkflowTransaction
+from casty_trio._workflows.worker.run.failure_reports import WorkflowFailureReporter
+from casty_trio._workflows.worker.run.inputs import MAX_LONE_CRASHES, RunInputs, forced_end, is_cancelled_by_force
+from casty_trio._workflows.worker.run.loading import RunLoader
+from casty_trio._workflows.worker.run.phase_transitions import complete
+from casty_trio._workflows.worker.run.served_type import ServedType
+from casty_trio._workflows.worker.run.set_aside_calls import SetAsideCalls
+from casty_trio._workflows.worker.run.transaction import WorkflowTransaction
 from casty_trio.errors import CastyError, DecodeError
 
 SHORT_WAIT: Final = 5.0

@@ -16,7 +16,7 @@ from casty_trio._workflows.awaited_calls import CallWork
 from casty_trio._workflows.commands import order_command
 from casty_trio._workflows.journal import Journal
 from casty_trio._workflows.records import Operation, Order, Parent, RunStart, decode_record, encode_record
-from casty_trio._workflows.worker.served_type import ServedType
+from casty_trio._workflows.worker.run.served_type import ServedType
 
 
 class WorkflowMessenger:

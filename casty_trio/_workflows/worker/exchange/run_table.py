@@ -10,7 +10,7 @@ from casty_trio._actors.base_runtime import BaseRuntime
 from casty_trio._actors.service_nursery import ServiceNursery
 from casty_trio._base.event_loop import ParkingLot
 from casty_trio._workflows.steps.limits import NodeLimits
-from casty_trio._workflows.worker.hosted_run import HostedRun
+from casty_trio._workflows.worker.run.hosted_run import HostedRun
 
 MAX_IDLE_RUNS: Final = 1_000
 """The number of runs in memory, beyond the running steps, from which waiting runs are released immediately."""

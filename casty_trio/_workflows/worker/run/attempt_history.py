@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from casty_trio._workflows.records import MAX_HISTORY, AttemptRecord, WorkflowState
 from casty_trio._workflows.steps.attempts import Attempt, Failed
-from casty_trio._workflows.worker.tracebacks import traceback_of
+from casty_trio._workflows.worker.run.tracebacks import traceback_of
 from casty_trio.errors import RetryAfter
 
 

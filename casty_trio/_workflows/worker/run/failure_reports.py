@@ -18,7 +18,7 @@ from casty_trio._workflows.records import RunStart, WorkflowState, count_by_clas
 from casty_trio._workflows.replay.execution import End, PauseReason
 from casty_trio._workflows.steps.attempts import Attempt
 from casty_trio._workflows.steps.sentry import SentryScope, new_sentry_scope
-from casty_trio._workflows.worker.tracebacks import StepError, without_callers
+from casty_trio._workflows.worker.run.tracebacks import StepError, without_callers
 from casty_trio.errors import CastyError, DecodeError, StepFailedError, WorkflowPausedError
 
 _log = library_logger("actor")

@@ -10,11 +10,11 @@ from typing import Final
 from casty_trio._base.event_loop import current_time
 from casty_trio._stores.runs.records import MAX_PAGE_BYTES, ExchangeResult, RunCommit, RunRow, Take
 from casty_trio._workflows.steps.limits import NodeLimits
-from casty_trio._workflows.worker.commit_queue import leaves_node
-from casty_trio._workflows.worker.exchange_timer import ExchangeTimer
-from casty_trio._workflows.worker.hosted_run import HostedRun
-from casty_trio._workflows.worker.served_type import ServedType
-from casty_trio._workflows.worker.store_clock import StoreClock
+from casty_trio._workflows.worker.exchange.commit_queue import leaves_node
+from casty_trio._workflows.worker.exchange.exchange_timer import ExchangeTimer
+from casty_trio._workflows.worker.exchange.store_clock import StoreClock
+from casty_trio._workflows.worker.run.hosted_run import HostedRun
+from casty_trio._workflows.worker.run.served_type import ServedType
 
 PAUSED_INTERVAL: Final = 10.0
 """Seconds between two searches for the runs that other processes could not continue."""

@@ -16,8 +16,8 @@ from casty_trio._workflows.replay.execution import PauseReason
 from casty_trio._workflows.steps.attempts import Attempt, Failed
 from casty_trio._workflows.steps.decorator import RetryPolicy
 from casty_trio._workflows.steps.sentry import SentryScope
-from casty_trio._workflows.worker.failure_reports import WorkflowFailureReporter
-from casty_trio._workflows.worker.tracebacks import keep_traceback
+from casty_trio._workflows.worker.run.failure_reports import WorkflowFailureReporter
+from casty_trio._workflows.worker.run.tracebacks import keep_traceback
 from casty_trio.errors import NonRetryableError, RetryAfter, StepFailedError
 
 MIN_DELAY: Final = 0.001

@@ -17,10 +17,10 @@ from casty_trio._workflows.journal import Journal
 from casty_trio._workflows.records import JournalEntry, Phase, RunStart, WorkflowState, decode_record
 from casty_trio._workflows.replay.execution import Execution
 from casty_trio._workflows.steps.attempts import StepAttempts
-from casty_trio._workflows.worker.failure_reports import WorkflowFailureReporter
-from casty_trio._workflows.worker.inbox import Inbox
-from casty_trio._workflows.worker.served_type import ServedType
-from casty_trio._workflows.worker.transaction import LoadedRun, RunParts, WorkflowTransaction
+from casty_trio._workflows.worker.run.failure_reports import WorkflowFailureReporter
+from casty_trio._workflows.worker.run.inbox import Inbox
+from casty_trio._workflows.worker.run.served_type import ServedType
+from casty_trio._workflows.worker.run.transaction import LoadedRun, RunParts, WorkflowTransaction
 from casty_trio.errors import DecodeError
 
 ENTRIES_PER_TURN: Final = 20

@@ -12,8 +12,8 @@ from casty_trio._durable.entities.messages import Raised
 from casty_trio._stores.runs.records import MAX_UNREAD_BYTES
 from casty_trio._workflows.records import MAX_WARNINGS, Phase, RunOutcome, WorkflowState, encode_record, short_text
 from casty_trio._workflows.replay.execution import ENDED, End, PauseReason
-from casty_trio._workflows.worker.tracebacks import checksum_of, keep_traceback
-from casty_trio._workflows.worker.transaction import WorkflowTransaction
+from casty_trio._workflows.worker.run.tracebacks import checksum_of, keep_traceback
+from casty_trio._workflows.worker.run.transaction import WorkflowTransaction
 
 CRASHED: Final = PauseReason(
     "its node has ended each time that its steps ran, also when no other suspect ran: check them, and call resume(). "

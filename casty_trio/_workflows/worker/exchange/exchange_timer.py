@@ -4,7 +4,7 @@
 | --- | --- | --- |
 | ``COMMIT`` | a run waits for its commit | immediately |
 | ``WORK`` | a run in the store is due | immediately |
-| ``WORK`` | a hint, or room on this node | after the rest; see `MAX_REST` |
+| ``WORK`` | a hint, or room on this node | after the back-off; see `MAX_BACK_OFF` |
 | ``POLL`` | `POLL_INTERVAL` has passed, or `poll_soon` | immediately |
 """
 
@@ -23,9 +23,9 @@ from casty_trio._base.event_loop import ParkingLot, current_time
 
 POLL_INTERVAL: Final = 1.0
 
-REST_FACTOR: Final = 10
-MAX_REST: Final = 0.02
-"""After an exchange that has found nothing, hints wait `REST_FACTOR` times its duration, up to this many seconds.
+BACK_OFF_FACTOR: Final = 10
+MAX_BACK_OFF: Final = 0.02
+"""After an exchange that has found nothing, hints wait `BACK_OFF_FACTOR` times its duration, up to this many seconds.
 
 Otherwise, each start in a full queue would cost an exchange on each node."""
 
@@ -53,7 +53,7 @@ class ExchangeTimer:
         self.polls = 0
         self._runtime = runtime
         self._poll_at = -math.inf
-        self._rests_until = -math.inf
+        self._back_off_until = -math.inf
         self._due_at = math.inf
         self._wakeup = ParkingLot()
 
@@ -73,15 +73,15 @@ class ExchangeTimer:
         """Set the seconds until the next run in the store is due."""
         self._due_at = current_time() + max(delay, 1e-6)  # never 0, so that a virtual clock advances
 
-    def rest(self, wasted: float) -> None:
-        """Delay further hints after an exchange that has taken ``wasted`` seconds in vain. 0 ends the rest."""
-        self._rests_until = current_time() + min(REST_FACTOR * wasted, MAX_REST)
+    def back_off(self, wasted: float) -> None:
+        """Delay further hints after an empty exchange that has taken ``wasted`` seconds. 0 ends the back-off."""
+        self._back_off_until = current_time() + min(BACK_OFF_FACTOR * wasted, MAX_BACK_OFF)
 
     async def wait(self, commits: Mapping[Any, int]) -> None:
         """Wait for a hint, a due time, or an item in ``commits``."""
         if not (commits or self.is_woken):
             await self._park_until(min(self._poll_at, self._due_at))
-        while not commits and current_time() < (end := min(self._rests_until, self._poll_at, self._due_at)):
+        while not commits and current_time() < (end := min(self._back_off_until, self._poll_at, self._due_at)):
             await self._park_until(end)
         await checkpoint()  # further runs may join this exchange
 

@@ -15,7 +15,7 @@ from typing import Final
 import anyio
 
 from casty_trio._actors.base_runtime import BaseRuntime
-from casty_trio._workflows.worker.run_table import RunTable
+from casty_trio._workflows.worker.exchange.run_table import RunTable
 
 QUIET_STOP: Final = 5.0
 """Seconds after which a stopping node logs that it waits for steps."""

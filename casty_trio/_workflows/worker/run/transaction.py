@@ -28,13 +28,13 @@ from casty_trio._workflows.records import (
 from casty_trio._workflows.replay.execution import ENDED, RUNNING, Execution, PauseReason, Request
 from casty_trio._workflows.steps.attempts import Attempt, AttemptState, StepAttempts, StepWork
 from casty_trio._workflows.steps.usage import Usage, UsageRecorder, add_usage
-from casty_trio._workflows.worker.attempt_history import record_end, record_start
-from casty_trio._workflows.worker.failure_reports import WorkflowFailureReporter
-from casty_trio._workflows.worker.inbox import Inbox, OpenReceives
-from casty_trio._workflows.worker.outgoing_messages import WorkflowMessenger
-from casty_trio._workflows.worker.served_type import ServedType
-from casty_trio._workflows.worker.step_retries import StepRetries, interrupted_job
-from casty_trio._workflows.worker.tracebacks import StepError, checksum_of, keep_traceback
+from casty_trio._workflows.worker.run.attempt_history import record_end, record_start
+from casty_trio._workflows.worker.run.failure_reports import WorkflowFailureReporter
+from casty_trio._workflows.worker.run.inbox import Inbox, OpenReceives
+from casty_trio._workflows.worker.run.outgoing_messages import WorkflowMessenger
+from casty_trio._workflows.worker.run.served_type import ServedType
+from casty_trio._workflows.worker.run.step_retries import StepRetries, interrupted_job
+from casty_trio._workflows.worker.run.tracebacks import StepError, checksum_of, keep_traceback
 
 OPENED_PER_ENTRY: Final = 100
 """The maximum number of operations in one entry. A larger fan-out continues in entries of the kind ``more``."""

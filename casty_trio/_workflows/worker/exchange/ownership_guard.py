@@ -8,7 +8,7 @@ from typing import Final
 from casty_trio._base.event_loop import current_time
 from casty_trio._base.interfaces.member import Member, MemberStatus
 from casty_trio._cluster.membership.service import ClusterService
-from casty_trio._workflows.worker.run_table import RunTable
+from casty_trio._workflows.worker.exchange.run_table import RunTable
 
 CONFIRMED_FOR: Final = 3.0
 """Seconds for which an exchange shows a lone node that it is a member. A new node needs longer to replace it (C11)."""

@@ -17,7 +17,7 @@ from typing import Final
 
 from casty_trio._cluster.membership.service import ClusterService
 from casty_trio._durable.engine.store_calls import StoreCalls
-from casty_trio._workflows.worker.hosted_run import HostedRun
+from casty_trio._workflows.worker.run.hosted_run import HostedRun
 
 STORE_PATIENCE: Final = 20.0
 """Seconds for which other members report that this node has lost the store, before it gives up its runs.
@@ -41,7 +41,7 @@ class LostContactGuard:
         Raises:
             StoreUnavailableError: this node does not reach the store either.
         """
-        for uid in sorted(self._cluster.store.still_counters):
+        for uid in sorted(self._cluster.store.stalled_members):
             owned = await self._calls.attempt("owned_kinds", partial(self._calls.store.runs.owned_kinds, uid))
             if not owned.isdisjoint(served):
                 self._cluster.store.report_owned_runs(uid)

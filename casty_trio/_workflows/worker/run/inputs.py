@@ -29,11 +29,11 @@ from casty_trio._workflows.records import (
     workers_for,
 )
 from casty_trio._workflows.replay.execution import End, PauseReason
-from casty_trio._workflows.worker.loading import RunLoader
-from casty_trio._workflows.worker.outgoing_messages import blocked_queue
-from casty_trio._workflows.worker.phase_transitions import CRASHED, set_aside_reason
-from casty_trio._workflows.worker.set_aside_calls import SetAsideCalls
-from casty_trio._workflows.worker.transaction import WorkflowTransaction
+from casty_trio._workflows.worker.run.loading import RunLoader
+from casty_trio._workflows.worker.run.outgoing_messages import blocked_queue
+from casty_trio._workflows.worker.run.phase_transitions import CRASHED, set_aside_reason
+from casty_trio._workflows.worker.run.set_aside_calls import SetAsideCalls
+from casty_trio._workflows.worker.run.transaction import WorkflowTransaction
 from casty_trio.errors import DecodeError, InvalidCallError, WorkflowExistsError
 
 MAX_LONE_CRASHES: Final = 4
