@@ -21,10 +21,12 @@ __all__ = [
     "CastyError",
     "CircularAskError",
     "ConnectError",
+    "DeathPactError",
     "DeclaredScheduleError",
     "DecodeError",
     "EncodeError",
     "EventsDeletedError",
+    "HandlerTimeoutError",
     "HandshakeError",
     "IndexNotReadyError",
     "InvalidCallError",
@@ -236,6 +238,17 @@ class StashFullError(UsageError, RuntimeError):
 
 
 # Asks without a reply
+
+
+class DeathPactError(CastyError):
+    """A watched actor has ended, and the watcher has no ``on_signal`` to handle this. So the watcher fails."""
+
+
+class HandlerTimeoutError(CastyError, TimeoutError):
+    """The handler of an entity took longer than its ``handler_timeout``, and was cancelled.
+
+    Supervision treats this as any exception of the handler. An asker gets `ActorFailedError`.
+    """
 
 
 class AskError(CastyError):

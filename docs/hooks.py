@@ -5,7 +5,6 @@ import re
 from collections.abc import Iterable
 from typing import get_args, get_type_hints
 
-import casty_trio
 from casty_trio import ActorSystem, ClusterClient, Inspector, MailboxReceiveChannel, Queues, Schedules
 from casty_trio.testing import Network
 
@@ -44,9 +43,7 @@ def on_page_markdown(markdown: str, **_: object) -> str:
     if MARK not in markdown:
         return markdown
     records = records_in(get_type_hints(method)["return"] for method in METHODS)
-    return markdown.replace(
-        MARK, "\n".join(sorted(section(each) for each in records if each.__name__ not in casty_trio.__all__))
-    )
+    return markdown.replace(MARK, "\n".join(sorted(section(each) for each in records if "._" in each.__module__)))
 
 
 def on_post_page(output: str, **_: object) -> str:

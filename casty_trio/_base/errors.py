@@ -36,13 +36,6 @@ class NotWatchableError(UsageError):
     """
 
 
-class HandlerTimeoutError(CastyError, TimeoutError):
-    """The handler of an entity took longer than its ``handler_timeout``, and was cancelled.
-
-    Supervision treats this as any exception of the handler. An asker gets `ActorFailedError`.
-    """
-
-
 class UnsafeRetryError(CastyError):
     """A method runs again after a failure, and its nested calls may double or contradict those of the failed attempt.
 
@@ -57,10 +50,6 @@ class SelfAskError(CircularAskError):
 
 class BroadcastAskTimeoutError(BroadcastAskError, AskTimeoutError):
     """Some members did not reply to an ask of all members within the timeout, and there was no other error."""
-
-
-class DeathPactError(CastyError):
-    """A watched actor has ended, and the watcher has no ``on_signal`` to handle this. So the watcher fails."""
 
 
 class DiscoveryError(LinkError, ConnectionError):

@@ -9,7 +9,7 @@ from types import ModuleType
 import pytest
 
 import casty_trio
-from casty_trio import errors, events, settings, stores
+from casty_trio import cluster, errors, events, leases, settings, stores, workflows
 
 
 def subclasses_in(module: ModuleType, base: type) -> set[str]:
@@ -18,20 +18,27 @@ def subclasses_in(module: ModuleType, base: type) -> set[str]:
     return {name for name, cls in classes.items() if issubclass(cls, base) and name in defined}
 
 
-@pytest.mark.parametrize("module", [casty_trio, events, stores], ids=lambda module: module.__name__)
+@pytest.mark.parametrize(
+    "module", [casty_trio, cluster, events, leases, stores, workflows], ids=lambda module: module.__name__
+)
 def test_no_name_becomes_public_by_accident(module: ModuleType) -> None:
     names = {name for name, value in vars(module).items() if not name.startswith("_") and not isinstance(value, ModuleType)}
     assert names == set(module.__all__)
 
 
-def test_public_modules_have_all_names_of_their_kind() -> None:
+def test_top_level_has_at_most_75_names() -> None:
+    assert len(casty_trio.__all__) <= 75
+
+
+def test_errors_and_settings_export_all_their_classes() -> None:
     assert subclasses_in(errors, Exception) == set(errors.__all__)
     assert {name for name in vars(settings) if name.endswith("Settings")} == set(settings.__all__)
 
 
 @pytest.mark.slow
 def test_public_modules_are_attributes_of_the_package() -> None:
-    program = "import casty_trio as c; c.discovery, c.errors, c.events, c.leases, c.settings, c.stores, c.tls"
+    modules = "c.cluster, c.discovery, c.errors, c.events, c.leases, c.settings, c.stores, c.tls, c.workflows"
+    program = f"import casty_trio as c; {modules}"
     assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 0
 
 

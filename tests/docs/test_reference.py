@@ -10,12 +10,12 @@ from types import ModuleType
 import pytest
 
 import casty_trio
-from casty_trio import errors, events, settings, stores
+from casty_trio import cluster, errors, events, settings, stores, workflows
 
 PACKAGE = Path(casty_trio.__file__).parent
 ROOT = Path(__file__).parents[2]
 PAGES = "\n".join(page.read_text(encoding="utf-8") for page in ROOT.glob("docs/reference/api/*.md"))
-MODULES = (errors, events, settings, stores, casty_trio)
+MODULES = (cluster, errors, events, settings, stores, workflows, casty_trio)
 PUBLIC = {name: getattr(module, name) for module in MODULES for name in module.__all__}
 
 
@@ -58,7 +58,7 @@ def documented_members(cls: type) -> set[str] | None:
     names = set[str]()
     for base in cls.__mro__:
         section = re.search(
-            rf"^::: casty_trio\.(?:(?:errors|events|settings|stores)\.)?{base.__name__}\n((?:    .*\n)*)",
+            rf"^::: casty_trio\.(?:(?:cluster|errors|events|settings|stores|workflows)\.)?{base.__name__}\n((?:    .*\n)*)",
             PAGES,
             re.MULTILINE,
         )

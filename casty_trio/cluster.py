@@ -1,0 +1,64 @@
+"""The parts of a cluster: strategies for allocation and downing, shared data, publishing, daemons and inspection."""
+
+from casty_trio._actors.behaviors.allocation import (
+    AllocationStrategy,
+    ExplicitShards,
+    LeastShards,
+    RendezvousHash,
+    ShardHost,
+)
+from casty_trio._base.interfaces.pubsub import ClientReceptionist, Delivery, PubSub
+from casty_trio._base.interfaces.shared_data import (
+    SharedCounter,
+    SharedData,
+    SharedFlag,
+    SharedMap,
+    SharedRegister,
+    SharedSet,
+)
+from casty_trio._base.refs.entity import EntityInfo, daemon_id
+from casty_trio._base.refs.ref import DaemonsRef
+from casty_trio._client.client import ClientStatistics
+from casty_trio._cluster.membership.split_brain_strategies import (
+    Decision,
+    DownAll,
+    DowningStrategy,
+    KeepLease,
+    KeepMajority,
+    KeepOldest,
+    Situation,
+    StaticQuorum,
+)
+from casty_trio._node.monitoring.inspector import Inspector
+from casty_trio._node.monitoring.metrics.reports import NodeReport
+
+__all__ = [
+    "AllocationStrategy",
+    "ClientReceptionist",
+    "ClientStatistics",
+    "DaemonsRef",
+    "Decision",
+    "Delivery",
+    "DownAll",
+    "DowningStrategy",
+    "EntityInfo",
+    "ExplicitShards",
+    "Inspector",
+    "KeepLease",
+    "KeepMajority",
+    "KeepOldest",
+    "LeastShards",
+    "NodeReport",
+    "PubSub",
+    "RendezvousHash",
+    "ShardHost",
+    "SharedCounter",
+    "SharedData",
+    "SharedFlag",
+    "SharedMap",
+    "SharedRegister",
+    "SharedSet",
+    "Situation",
+    "StaticQuorum",
+    "daemon_id",
+]
