@@ -5,8 +5,10 @@ import re
 from collections.abc import Iterable
 from typing import get_args, get_type_hints
 
-from casty_trio import ActorSystem, ClusterClient, Inspector, MailboxReceiveChannel, Queues, Schedules
+from casty_trio import ActorSystem, ClusterClient, MailboxReceiveChannel
+from casty_trio.cluster import Inspector
 from casty_trio.testing import Network
+from casty_trio.workflows import Queues, Schedules
 
 MARK = "<!-- records -->"
 METHODS = (

@@ -15,16 +15,9 @@ from itertools import count
 
 import trio
 
-from casty_trio import (
-    ActorContext,
-    ActorRef,
-    AskError,
-    Behavior,
-    Behaviors,
-    ClusteredActorSystem,
-    MemoryStore,
-    NodeDownedError,
-)
+from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem
+from casty_trio.errors import AskError, NodeDownedError
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import SimulatedEnv, Simulation, simulate
 
 PORT = 25_520

@@ -16,7 +16,8 @@ from typing import Final
 import anyio
 from pydantic_ai import AgentStreamEvent, PartDeltaEvent, PartStartEvent, TextPart, TextPartDelta
 
-from casty_trio import ClusterClient, PubSub, Topic, message
+from casty_trio import ClusterClient, Topic, message
+from casty_trio.cluster import PubSub
 
 DRAFTS: Final = "casty_trio.drafts/"
 """The prefix of the topics of drafts. To let clients follow them, call on each node

@@ -27,13 +27,14 @@ from pydantic_ai.models.test import TestModel
 from pydantic_ai.providers import infer_provider_class
 from pydantic_ai.tools import AgentDepsT
 
-from casty_trio import StepKeywords, current_workflow, step
+from casty_trio import current_workflow, step
 from casty_trio.pydantic_ai._approvals import AnswerWaiter, PendingCalls
 from casty_trio.pydantic_ai._codec import CODEC
 from casty_trio.pydantic_ai._fallback import UnhandledErrors, is_in_run
 from casty_trio.pydantic_ai._history import LoadHistory, after_history
 from casty_trio.pydantic_ai._steps import METADATA_KEY, AgentOptions, StepBackend, current_publisher
 from casty_trio.pydantic_ai._threads import without_threads
+from casty_trio.workflows import StepKeywords
 
 
 class CastyDurability(BaseDurabilityCapability[AgentDepsT]):

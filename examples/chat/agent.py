@@ -11,7 +11,8 @@ import pydantic_ai as ai
 from pydantic_ai.capabilities import Hooks
 from pydantic_ai.models import Model
 
-from casty_trio import ApplicationError, Entity, StepFailedError, Workflow, WorkflowHandle, current_workflow
+from casty_trio import ApplicationError, Entity, Workflow, WorkflowHandle, current_workflow
+from casty_trio.errors import StepFailedError
 from casty_trio.pydantic_ai import CastyDurability
 
 TOKEN_BUDGET = int(os.environ.get("TOKEN_BUDGET", "100000"))  # for each tenant

@@ -10,7 +10,8 @@ from dataclasses import dataclass
 
 import anyio
 
-from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem, DaemonsRef, Settings
+from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem, Settings
+from casty_trio.cluster import DaemonsRef
 
 DOCUMENTS = range(40)
 INDEXED: Counter[int] = Counter()

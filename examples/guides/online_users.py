@@ -8,7 +8,8 @@ from pathlib import Path
 
 import anyio
 
-from casty_trio import ClusteredActorSystem, SharedSet
+from casty_trio import ClusteredActorSystem
+from casty_trio.cluster import SharedSet
 from casty_trio.events import MemberEvent, MemberRemoved, MemberUp
 
 

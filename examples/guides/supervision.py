@@ -62,7 +62,7 @@ async def main() -> None:
             try:
                 done: int = await system.ask(ref, partial(Job, text))
                 print(f"{text}: {done}")
-            except casty.ActorFailedError as error:
+            except casty.errors.ActorFailedError as error:
                 print(f"{text}: {error.__cause__!r}")
         await system.wait_stopped(ref)
         print("The worker has stopped")

@@ -15,7 +15,8 @@ from pathlib import Path
 
 import anyio
 
-from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors, PersistedEvent, SqliteStore
+from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors, PersistedEvent
+from casty_trio.stores import SqliteStore
 
 
 @dataclass(frozen=True)

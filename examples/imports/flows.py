@@ -5,7 +5,8 @@ from typing import Literal, NamedTuple
 from pydantic import BaseModel
 from pydantic_ai import Agent, RunContext
 
-from casty_trio import ClusteredActorSystem, Cron, Entity, Queue, Rate, RetryAfter, StepFailedError, Workflow, step
+from casty_trio import ClusteredActorSystem, Cron, Entity, Queue, Rate, RetryAfter, Workflow, step
+from casty_trio.errors import StepFailedError
 from casty_trio.pydantic_ai import CastyDurability
 from casty_trio.sql import Outbox, first_time
 from examples.imports import team

@@ -11,7 +11,8 @@ import sys
 
 import anyio
 
-from casty_trio import ActorContext, Behavior, Behaviors, ClusteredActorSystem, SqliteStore
+from casty_trio import ActorContext, Behavior, Behaviors, ClusteredActorSystem
+from casty_trio.stores import SqliteStore
 from examples.loyalty_two_processes.messages import SHARD_TYPE, SYSTEM, AddPoints, GetPoints, LoyaltyMsg
 
 

@@ -9,18 +9,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from casty_trio import (
-    ActorContext,
-    ActorRef,
-    Behavior,
-    Behaviors,
-    Passivation,
-    ServiceKey,
-    Settings,
-    ShardEnvelope,
-    ShardingSettings,
-)
-from casty_trio.settings import ClusterSettings
+from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, Passivation, ServiceKey, Settings, ShardEnvelope
+from casty_trio.settings import ClusterSettings, ShardingSettings
 
 SYSTEM = "shop"
 ROLE = "back"

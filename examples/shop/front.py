@@ -18,16 +18,8 @@ from pathlib import Path
 import anyio
 from anyio.abc import Process
 
-from casty_trio import (
-    ActorContext,
-    ActorRef,
-    AskError,
-    Behavior,
-    Behaviors,
-    ClusterClient,
-    ClusteredActorSystem,
-    ShardEnvelope,
-)
+from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusterClient, ClusteredActorSystem, ShardEnvelope
+from casty_trio.errors import AskError
 from examples.shop.entities import (
     NUM_SHARDS,
     OPEN_ACCOUNTS,

@@ -12,17 +12,8 @@ from pathlib import Path
 
 import anyio
 
-from casty_trio import (
-    ActorContext,
-    ActorRef,
-    Behavior,
-    Behaviors,
-    ClusteredActorSystem,
-    Terminated,
-    UnknownActorError,
-    tls,
-)
-from casty_trio.errors import NodeGoneError
+from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem, Terminated, tls
+from casty_trio.errors import NodeGoneError, UnknownActorError
 from casty_trio.settings import LinkSettings
 from examples.warehouse.messages import SYSTEM, Close, Count, Deliver, StockMessage
 

@@ -5,7 +5,8 @@ from typing import Any
 
 import anyio
 
-from casty_trio import ActorContext, ActorRef, ActorSystem, AskError, Behavior, Behaviors
+from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors
+from casty_trio.errors import AskError
 from tests.helpers.internals import message_counts
 
 Ctx = ActorContext[Any]

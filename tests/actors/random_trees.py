@@ -16,20 +16,18 @@ from casty_trio import (
     ActorStopped,
     ActorSystem,
     AllForOneStrategy,
-    AskError,
     Backoff,
     Behavior,
     Behaviors,
     Directive,
     Env,
     Mailbox,
-    MailboxFullError,
     OneForOneStrategy,
     RestForOneStrategy,
     SupervisionStrategy,
     Terminated,
 )
-from casty_trio.errors import StashFullError, SystemClosedError
+from casty_trio.errors import AskError, MailboxFullError, StashFullError, SystemClosedError
 from casty_trio.events import ActorStarted, DeadLetter
 from casty_trio.settings import ActorSettings
 from casty_trio.testing import Simulation, wait_all_tasks_blocked

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 from hypothesis import given, strategies as st
 
-from casty_trio import AllocationStrategy, ExplicitShards, LeastShards, RendezvousHash, ShardHost
 from casty_trio._actors.behaviors.allocation import choose_host, choose_moves
+from casty_trio.cluster import AllocationStrategy, ExplicitShards, LeastShards, RendezvousHash, ShardHost
 from casty_trio.errors import SettingsError
 
 NAMES = ("a", "b", "c", "d", "e")

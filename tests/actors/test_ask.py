@@ -11,21 +11,19 @@ import anyio
 import pytest
 from trio.testing import MockClock
 
-from casty_trio import (
+from casty_trio import ActorSystem, Behavior, Behaviors, Mailbox
+from casty_trio._base.errors import SelfAskError
+from casty_trio.errors import (
     ActorFailedError,
     ActorStoppedError,
-    ActorSystem,
     AskError,
     AskTimeoutError,
-    Behavior,
-    Behaviors,
-    Mailbox,
     MailboxFullError,
+    RequestRefusedError,
+    SystemClosedError,
     UnknownActorError,
     UsageError,
 )
-from casty_trio._base.errors import SelfAskError
-from casty_trio.errors import RequestRefusedError, SystemClosedError
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import (
     Ctx,

@@ -9,7 +9,8 @@ import pytest
 from hypothesis import given, strategies as st
 from trio.testing import MockClock
 
-from casty_trio import ActorSystem, AskTimeoutError, Behaviors, UsageError
+from casty_trio import ActorSystem, Behaviors
+from casty_trio.errors import AskTimeoutError, UsageError
 from casty_trio.events import DeadLetter
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Gated, Get, Ref, ask_into, assert_no_message_lost, counter, recorder, silent

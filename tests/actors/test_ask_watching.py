@@ -6,8 +6,8 @@ import anyio
 import pytest
 from trio.testing import MockClock
 
-from casty_trio import ActorStoppedError, AskTimeoutError, UsageError
 from casty_trio._actors.asks.ask import AskSlot
+from casty_trio.errors import ActorStoppedError, AskTimeoutError, UsageError
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Get, counter, silent
 from tests.actors.supervised_actors import checked_system

@@ -6,17 +6,8 @@ import anyio
 import pytest
 from trio.testing import MockClock
 
-from casty_trio import (
-    ActorFailedError,
-    ActorStopped,
-    ActorSystem,
-    Backoff,
-    Behaviors,
-    Directive,
-    Mailbox,
-    OneForOneStrategy,
-)
-from casty_trio.errors import SystemClosedError
+from casty_trio import ActorStopped, ActorSystem, Backoff, Behaviors, Directive, Mailbox, OneForOneStrategy
+from casty_trio.errors import ActorFailedError, SystemClosedError
 from casty_trio.events import ActorFailed, ActorRestarted, DeadLetter
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Get, assert_no_message_lost, counter, recorder

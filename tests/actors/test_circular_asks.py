@@ -6,9 +6,9 @@ from typing import Any
 import anyio
 import pytest
 
-from casty_trio import ActorContext, ActorFailedError, ActorRef, ActorSystem, Behaviors
+from casty_trio import ActorContext, ActorRef, ActorSystem, Behaviors
 from casty_trio._base.errors import SelfAskError
-from casty_trio.errors import CircularAskError
+from casty_trio.errors import ActorFailedError, CircularAskError
 from casty_trio.testing import wait_all_tasks_blocked
 
 pytestmark = pytest.mark.anyio

@@ -19,9 +19,9 @@ from casty_trio import (
     Behaviors,
     ClusteredActorSystem,
     Directive,
-    MemoryStore,
     OneForOneStrategy,
 )
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import Simulation, wait_all_tasks_blocked
 from tests.cluster.membership.simulated_clusters import cluster, run
 

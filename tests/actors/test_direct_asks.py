@@ -12,9 +12,7 @@ import pytest
 from trio.testing import MockClock
 
 from casty_trio import (
-    ActorFailedError,
     ActorRef,
-    ActorStoppedError,
     ActorSystem,
     Behavior,
     Behaviors,
@@ -26,7 +24,7 @@ from casty_trio import (
 )
 from casty_trio._actors.hosting.hosted_actor import HostedActor
 from casty_trio._base.errors import SelfAskError
-from casty_trio.errors import CircularAskError
+from casty_trio.errors import ActorFailedError, ActorStoppedError, CircularAskError
 from casty_trio.events import DeadLetter, LoopBlocked, SpyEvent
 from casty_trio.settings import ActorSettings
 from casty_trio.testing import wait_all_tasks_blocked

@@ -18,10 +18,10 @@ from casty_trio import (
     Behaviors,
     Mailbox,
     MailboxReceiveChannel,
-    MemoryStore,
     OneForOneStrategy,
 )
 from casty_trio.settings import ActorSettings
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.node.test_open_work_on_both_loops import counts_in, lone_node
 from tests.node.test_planned_stop_on_both_loops import GRACE, warnings_in

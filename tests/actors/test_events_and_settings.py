@@ -28,15 +28,7 @@ from casty_trio import (
     SupervisionStrategy,
 )
 from casty_trio._base.interfaces import events as definitions
-from casty_trio._base.interfaces.events import (
-    LoopBlocked,
-    NodeGone,
-    ShardEvent,
-    ShutdownHookFailed,
-    StateRecovered,
-    StateRecoveryFailed,
-    TakeOverAdvanced,
-)
+from casty_trio._base.interfaces.events import LoopBlocked, NodeGone, ShardEvent, StateRecovered, TakeOverAdvanced
 from casty_trio._base.interfaces.lease import LeaseEvent
 from casty_trio.errors import SettingsError, StashFullError
 from casty_trio.events import (
@@ -50,7 +42,9 @@ from casty_trio.events import (
     Lagged,
     LinkLost,
     MailboxHighWater,
+    ShutdownHookFailed,
     SpyEvent,
+    StateRecoveryFailed,
     StoreAvailable,
     StoreUnavailable,
     UnhandledMessage,

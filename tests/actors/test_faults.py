@@ -7,20 +7,8 @@ import anyio
 import pytest
 from trio.testing import MockClock
 
-from casty_trio import (
-    ActorFailedError,
-    ActorStopped,
-    ActorStoppedError,
-    AskTimeoutError,
-    Behavior,
-    Behaviors,
-    Directive,
-    Mailbox,
-    MailboxFullError,
-    OneForOneStrategy,
-    Terminated,
-)
-from casty_trio.errors import NameInUseError
+from casty_trio import ActorStopped, Behavior, Behaviors, Directive, Mailbox, OneForOneStrategy, Terminated
+from casty_trio.errors import ActorFailedError, ActorStoppedError, AskTimeoutError, MailboxFullError, NameInUseError
 from casty_trio.events import (
     ActorFailed,
     ActorRestarted,

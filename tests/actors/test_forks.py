@@ -24,8 +24,8 @@ from casty_trio import (
     ClusteredActorSystem,
     Mailbox,
     ShardEnvelope,
-    SqliteStore,
 )
+from casty_trio.stores import SqliteStore
 from casty_trio.testing import wait_all_tasks_blocked
 
 pytestmark = [

@@ -6,15 +6,8 @@ import anyio
 import pytest
 from trio.testing import MockClock
 
-from casty_trio import (
-    ActorFailedError,
-    AllForOneStrategy,
-    Backoff,
-    Behavior,
-    Behaviors,
-    RestForOneStrategy,
-    SupervisionStrategy,
-)
+from casty_trio import AllForOneStrategy, Backoff, Behavior, Behaviors, RestForOneStrategy, SupervisionStrategy
+from casty_trio.errors import ActorFailedError
 from casty_trio.events import ActorRestarted, DeadLetter
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Fail, Get, counter, recorder

@@ -7,8 +7,9 @@ import anyio
 import pytest
 from trio.testing import MockClock
 
-from casty_trio import ActorFailedError, ActorStopped, ActorSystem, Behavior, Behaviors
+from casty_trio import ActorStopped, ActorSystem, Behavior, Behaviors
 from casty_trio._base.failures import leaf_errors
+from casty_trio.errors import ActorFailedError
 from casty_trio.events import ActorFailed
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Fail, Get, Panic, async_counter, counter, kept_cancellation, recorder

@@ -23,10 +23,9 @@ from casty_trio import (
     ServiceKey,
     Subscribe,
     Unsubscribe,
-    UsageError,
 )
 from casty_trio._actors.subscriptions.local_receptionist import REPORT_INTERVAL
-from casty_trio.errors import SettingsError, SystemClosedError
+from casty_trio.errors import SettingsError, SystemClosedError, UsageError
 from casty_trio.events import DeadLetter, SpyEvent
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.helpers.internals import runtime_of

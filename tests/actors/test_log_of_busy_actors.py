@@ -9,9 +9,10 @@ import anyio
 import pytest
 from trio.testing import MockClock
 
-from casty_trio import ActorContext, ActorSystem, Behaviors, MemoryStore
+from casty_trio import ActorContext, ActorSystem, Behaviors
 from casty_trio._stores.records import StateClaim, StoredState
 from casty_trio.settings import ActorSettings
+from casty_trio.stores import MemoryStore
 from tests.helpers.event_loops import run
 
 Ctx = ActorContext[Any]

@@ -6,8 +6,9 @@ import anyio
 import pytest
 from trio.testing import MockClock
 
-from casty_trio import ActorStopped, ActorSystem, Behavior, Behaviors, Mailbox, MailboxFullError
+from casty_trio import ActorStopped, ActorSystem, Behavior, Behaviors, Mailbox
 from casty_trio._base.errors import SelfAskError
+from casty_trio.errors import MailboxFullError
 from casty_trio.events import DeadLetter
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Gated, Get, Ref, assert_no_message_lost, recorder

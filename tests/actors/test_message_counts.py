@@ -13,18 +13,9 @@ import pytest
 from anyio.abc import TaskGroup
 from hypothesis import given, strategies as st
 
-from casty_trio import (
-    ActorStopped,
-    ActorSystem,
-    AskError,
-    Behavior,
-    Behaviors,
-    Mailbox,
-    MailboxFullError,
-    OutcomeUnknownError,
-)
+from casty_trio import ActorStopped, ActorSystem, Behavior, Behaviors, Mailbox
 from casty_trio._actors.asks.ask import AskSlot
-from casty_trio.errors import SystemClosedError
+from casty_trio.errors import AskError, MailboxFullError, OutcomeUnknownError, SystemClosedError
 from casty_trio.events import ActorStarted, DeadLetter
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Get, Ref, assert_no_message_lost, assert_nothing_is_left, counter, recorder

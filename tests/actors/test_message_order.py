@@ -8,7 +8,8 @@ import anyio
 import pytest
 from hypothesis import given, strategies as st
 
-from casty_trio import ActorFailedError, ActorSystem, Behavior, Behaviors, UsageError
+from casty_trio import ActorSystem, Behavior, Behaviors
+from casty_trio.errors import ActorFailedError, UsageError
 from casty_trio.events import ActorFailed, ActorStarted
 from casty_trio.settings import ActorSettings
 from casty_trio.testing import wait_all_tasks_blocked

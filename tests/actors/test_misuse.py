@@ -8,8 +8,8 @@ import anyio
 import pytest
 from trio.testing import MockClock
 
-from casty_trio import ActorSystem, Behavior, Behaviors, UsageError
-from casty_trio.errors import AskTimeoutError, SettingsError, SystemClosedError
+from casty_trio import ActorSystem, Behavior, Behaviors
+from casty_trio.errors import AskTimeoutError, SettingsError, SystemClosedError, UsageError
 from casty_trio.events import ActorFailed, DeadLetter
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Get, Ref, assert_no_message_lost, recorder, silent

@@ -6,7 +6,6 @@ import anyio
 import pytest
 
 from casty_trio import (
-    ActorFailedError,
     ActorRef,
     ActorSystem,
     Behavior,
@@ -17,7 +16,7 @@ from casty_trio import (
     OneForOneStrategy,
     ServiceKey,
 )
-from casty_trio.errors import ActorStoppedError, AskTimeoutError, MailboxFullError, SettingsError
+from casty_trio.errors import ActorFailedError, ActorStoppedError, AskTimeoutError, MailboxFullError, SettingsError
 from casty_trio.events import ActorFailed, DeadLetter
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Fail, Gated, Get, ask_into, counter, hung, silent

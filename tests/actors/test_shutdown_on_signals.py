@@ -18,8 +18,8 @@ from anyio.abc import Process
 from anyio.streams.buffered import BufferedByteReceiveStream
 from trio.testing import MockClock
 
-from casty_trio import ActorSystem, UsageError, shutdown_on_signals
-from casty_trio.errors import SettingsError, SystemClosedError
+from casty_trio import ActorSystem, shutdown_on_signals
+from casty_trio.errors import SettingsError, SystemClosedError, UsageError
 from casty_trio.testing import Simulation, simulate, wait_all_tasks_blocked
 from tests.actors.helpers import hung
 from tests.helpers.event_loops import only_on_asyncio, only_on_trio, run, running_tasks

@@ -6,7 +6,8 @@ import anyio
 import pytest
 from trio.testing import MockClock
 
-from casty_trio import ActorFailedError, Behavior, Behaviors, Mailbox, OneForOneStrategy, Terminated
+from casty_trio import Behavior, Behaviors, Mailbox, OneForOneStrategy, Terminated
+from casty_trio.errors import ActorFailedError
 from casty_trio.events import ActorFailed, SpyEvent
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Fail, Get, async_counter, counter, recorder

@@ -6,17 +6,8 @@ import anyio
 import pytest
 from trio.testing import MockClock
 
-from casty_trio import (
-    ActorFailedError,
-    ActorStoppedError,
-    Behavior,
-    Behaviors,
-    Mailbox,
-    MailboxFullError,
-    OneForOneStrategy,
-    Terminated,
-)
-from casty_trio.errors import AskTimeoutError, StashFullError
+from casty_trio import Behavior, Behaviors, Mailbox, OneForOneStrategy, Terminated
+from casty_trio.errors import ActorFailedError, ActorStoppedError, AskTimeoutError, MailboxFullError, StashFullError
 from casty_trio.events import ActorFailed, DeadLetter
 from casty_trio.settings import ActorSettings
 from casty_trio.testing import wait_all_tasks_blocked

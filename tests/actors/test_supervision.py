@@ -8,9 +8,7 @@ import pytest
 from trio.testing import MockClock
 
 from casty_trio import (
-    ActorFailedError,
     ActorStopped,
-    ActorStoppedError,
     AllForOneStrategy,
     Backoff,
     Behavior,
@@ -20,6 +18,7 @@ from casty_trio import (
     RestForOneStrategy,
     SupervisionStrategy,
 )
+from casty_trio.errors import ActorFailedError, ActorStoppedError
 from casty_trio.events import ActorFailed, ActorRestarted
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Fail, Get, ask_into, async_counter, counter, recorder

@@ -12,9 +12,9 @@ from trio.testing import MockClock
 
 from casty_trio import ActorStopped, ActorSystem, Settings
 from casty_trio._actors.shutdown.phases import PHASES, Phase
-from casty_trio._base.interfaces.events import ShutdownHookFailed
 from casty_trio._node.system import ClusteredActorSystem
 from casty_trio.errors import SystemClosedError
+from casty_trio.events import ShutdownHookFailed
 from casty_trio.settings import ActorSettings, LinkSettings, ShutdownSettings
 from casty_trio.testing import Simulation, simulate, wait_all_tasks_blocked
 from tests.actors.helpers import Get, counter, hung

@@ -11,7 +11,6 @@ import pytest
 from anyio.lowlevel import checkpoint
 
 from casty_trio import (
-    ActorFailedError,
     ActorSystem,
     Behavior,
     Behaviors,
@@ -22,8 +21,8 @@ from casty_trio import (
     Terminated,
 )
 from casty_trio._actors.behaviors.behavior import behavior_message_types
-from casty_trio._base.errors import DeathPactError, SelfAskError
-from casty_trio.errors import CircularAskError
+from casty_trio._base.errors import SelfAskError
+from casty_trio.errors import ActorFailedError, CircularAskError, DeathPactError
 from casty_trio.events import ActorFailed, ActorStarted, ActorStopped, DeadLetter
 from casty_trio.settings import ActorSettings
 from casty_trio.testing import wait_all_tasks_blocked

@@ -19,12 +19,12 @@ from casty_trio import (
     ClusterClient,
     ClusteredActorSystem,
     Mailbox,
-    MemoryStore,
     ServiceKey,
     ShardEnvelope,
-    UsageError,
 )
+from casty_trio.errors import UsageError
 from casty_trio.events import Event
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.helpers.internals import actors_of, message_counts
 

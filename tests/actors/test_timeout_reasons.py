@@ -10,7 +10,8 @@ from typing import Any
 import anyio
 import pytest
 
-from casty_trio import ActorContext, ActorRef, ActorSystem, AskTimeoutError, Behavior, Behaviors
+from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors
+from casty_trio.errors import AskTimeoutError
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]
 

@@ -7,22 +7,10 @@ import anyio
 import pytest
 from trio.testing import MockClock
 
-from casty_trio import (
-    ActorFailedError,
-    ActorStopped,
-    ActorSystem,
-    Behavior,
-    Behaviors,
-    Directive,
-    Mailbox,
-    MailboxFullError,
-    OneForOneStrategy,
-    Terminated,
-    UsageError,
-)
+from casty_trio import ActorStopped, ActorSystem, Behavior, Behaviors, Directive, Mailbox, OneForOneStrategy, Terminated
 from casty_trio._actors.refs import LastingRef
-from casty_trio._base.errors import DeathPactError
 from casty_trio._base.refs.address import ActorAddress
+from casty_trio.errors import ActorFailedError, DeathPactError, MailboxFullError, UsageError
 from casty_trio.events import ActorFailed, UnhandledMessage
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Fail, Gated, Get, Ref, assert_no_message_lost, counter, hung, recorder

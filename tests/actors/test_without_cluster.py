@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from casty_trio import ActorSystem, Entity, UsageError, Workflow
+from casty_trio import ActorSystem, Entity, Workflow
+from casty_trio.errors import UsageError
 
 
 class Cart(Entity[int]):

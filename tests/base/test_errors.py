@@ -4,9 +4,8 @@ import pickle
 
 import pytest
 
-from casty_trio import ActorStoppedError, StepFailedError
 from casty_trio._base.errors import BroadcastAskTimeoutError, HandshakeTimeoutError
-from casty_trio.errors import HandshakeError
+from casty_trio.errors import ActorStoppedError, HandshakeError, StepFailedError
 from tests.helpers.fault_plans.observer import InvariantError
 
 ERRORS: list[Exception] = [

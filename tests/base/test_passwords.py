@@ -18,12 +18,13 @@ import pytest
 import trio
 from hypothesis import given, settings, strategies as st
 
-from casty_trio import ActorSystem, ClusterClient, ClusteredActorSystem, PostgresStore, SqliteStore, leases
+from casty_trio import ActorSystem, ClusterClient, ClusteredActorSystem, leases
 from casty_trio._base.connection_strings import SECRET_KEYS, parse_dsn
 from casty_trio._cli.commands import main
 from casty_trio._cluster.leases import from_text as lease_from_text
 from casty_trio._stores.store_urls import parse_store
 from casty_trio.errors import SettingsError
+from casty_trio.stores import PostgresStore, SqliteStore
 from tests.stores.postgres import new_database
 
 WORDS = ("Xyzzy", "plugh", "48213")

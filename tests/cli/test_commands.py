@@ -18,12 +18,12 @@ from pathlib import Path
 import pytest
 import trio
 
-from casty_trio import MemoryStore
 from casty_trio._base.refs.entity import shard_of
 from casty_trio._cli.cluster_options import address
 from casty_trio._cli.commands import main
 from casty_trio._cli.node.event_loops import LOOPS
 from casty_trio._cli.node.process import keep_ready_file
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.membership.simulated_clusters import cluster
 

@@ -11,7 +11,8 @@ from typing import Any
 import anyio
 import trio
 
-from casty_trio import ActorRef, CastyError, ClusterClient, ShardEnvelope
+from casty_trio import ActorRef, ClusterClient, ShardEnvelope
+from casty_trio.errors import CastyError
 from tests.sim.shop import NAME, SHARDS, Carts, Fail, Fill, GetAll, Ignore, Late, Msg, Name, Put, entity_request
 
 

@@ -7,16 +7,8 @@ from typing import Any
 import trio
 import trio.testing
 
-from casty_trio import (
-    ActorRef,
-    AllocationStrategy,
-    Behavior,
-    Behaviors,
-    ClusterClient,
-    ClusteredActorSystem,
-    ShardEnvelope,
-    ShardHost,
-)
+from casty_trio import ActorRef, Behavior, Behaviors, ClusterClient, ClusteredActorSystem, ShardEnvelope
+from casty_trio.cluster import AllocationStrategy, ShardHost
 from tests.sim.shop import Ctx, Host
 
 SHARDS = 4

@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import ClusterClient, ClusteredActorSystem, Entity, MemoryStore, Queue, Workflow, step
+from casty_trio import ClusterClient, ClusteredActorSystem, Entity, Queue, Workflow, step
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import Simulation, simulate
 from casty_trio.testing._simulation import SimulatedEnv
 

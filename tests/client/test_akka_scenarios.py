@@ -41,19 +41,9 @@ from unittest.mock import patch
 import pytest
 import trio
 
-from casty_trio import (
-    ActorContext,
-    ActorRef,
-    Behavior,
-    Behaviors,
-    ClusterClient,
-    ClusteredActorSystem,
-    ConnectError,
-    OutcomeUnknownError,
-    Settings,
-)
+from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusterClient, ClusteredActorSystem, Settings
 from casty_trio._base.interfaces.events import ClusterClientEvent
-from casty_trio.errors import ReconnectTimeoutError
+from casty_trio.errors import ConnectError, OutcomeUnknownError, ReconnectTimeoutError
 from casty_trio.events import ClusterClientUp, Connected, ContactPointRemoved, ContactPoints, Disconnected, MessageDropped
 from casty_trio.settings import ActorSettings, ClientSettings, LinkSettings
 from casty_trio.testing import Conditions, Simulation

@@ -9,26 +9,22 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import (
-    ActorFailedError,
-    ActorRef,
-    ActorStoppedError,
-    AskTimeoutError,
-    Behavior,
-    Behaviors,
-    ClusterClient,
-    ClusteredActorSystem,
-    ShardEnvelope,
-    UnknownActorError,
-    UsageError,
-)
+from casty_trio import ActorRef, Behavior, Behaviors, ClusterClient, ClusteredActorSystem, ShardEnvelope
 from casty_trio._base.errors import ShardCountError
 from casty_trio._base.refs.address import ActorAddress
 from casty_trio._client.refs import ClientRef, ClientRegionRef
 from casty_trio._cluster.remote.connection import PeerConnection
 from casty_trio._wire.serialization.encoded_message import EncodedMessage
 from casty_trio._wire.serialization.types.type_names import wire_name
-from casty_trio.errors import NotConnectedError, RequestRefusedError
+from casty_trio.errors import (
+    ActorFailedError,
+    ActorStoppedError,
+    AskTimeoutError,
+    NotConnectedError,
+    RequestRefusedError,
+    UnknownActorError,
+    UsageError,
+)
 from casty_trio.events import DeadLetter, Lagged
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.actors.supervised_actors import collect_events

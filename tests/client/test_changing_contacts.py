@@ -11,20 +11,18 @@ import pytest
 import trio
 import trio.testing
 
-from casty_trio import (
-    Behavior,
-    Behaviors,
-    ClusterClient,
-    ConnectError,
-    MailboxFullError,
-    OutcomeUnknownError,
-    Settings,
-    ShardEnvelope,
-)
+from casty_trio import Behavior, Behaviors, ClusterClient, Settings, ShardEnvelope
 from casty_trio._base.errors import LinkFullError
 from casty_trio._wire.transport.frames import FrameKind
 from casty_trio._wire.transport.messages import pack_reply
-from casty_trio.errors import ReconnectTimeoutError, SettingsError, SystemClosedError
+from casty_trio.errors import (
+    ConnectError,
+    MailboxFullError,
+    OutcomeUnknownError,
+    ReconnectTimeoutError,
+    SettingsError,
+    SystemClosedError,
+)
 from casty_trio.events import (
     ClientEvent,
     Connected,

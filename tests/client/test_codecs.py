@@ -7,16 +7,8 @@ import msgspec
 import pytest
 import trio
 
-from casty_trio import (
-    ActorFailedError,
-    ActorRef,
-    Behavior,
-    Behaviors,
-    ClusterClient,
-    ClusteredActorSystem,
-    ShardEnvelope,
-)
-from casty_trio.errors import EncodeError, MessageTooLargeError, ReplyDecodeError, UnsupportedTypeError
+from casty_trio import ActorRef, Behavior, Behaviors, ClusterClient, ClusteredActorSystem, ShardEnvelope
+from casty_trio.errors import ActorFailedError, EncodeError, MessageTooLargeError, ReplyDecodeError, UnsupportedTypeError
 from casty_trio.testing import Simulation, simulate
 from tests.sim.shop import Ctx, Fill, GetAll, Host, carts_of, entity_request, make_client, make_node, open_shop, small_link
 

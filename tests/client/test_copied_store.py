@@ -11,10 +11,11 @@ from unittest.mock import AsyncMock, patch
 import pytest
 import trio
 
-from casty_trio import ClusterClient, ClusteredActorSystem, Entity, MemoryStore, SyncClient
+from casty_trio import ClusterClient, ClusteredActorSystem, Entity, SyncClient
 from casty_trio._cli.commands import main
 from casty_trio._cluster.membership.member_table import MemberChange
 from casty_trio.errors import NotConnectedError
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.remote.nodes import until
 from tests.stores.migrations import run_sql

@@ -12,22 +12,19 @@ import trio
 
 from casty_trio import (
     ActorRef,
-    AskError,
-    AskTimeoutError,
     Behavior,
     Behaviors,
     ClusterClient,
     ClusteredActorSystem,
-    OutcomeUnknownError,
     ServiceKey,
     Settings,
     ShardEnvelope,
-    ShardingSettings,
     Terminated,
 )
 from casty_trio._client.streams import SETTLED, NodeStream
 from casty_trio._wire.transport.link import Link
-from casty_trio.errors import HandshakeError
+from casty_trio.errors import AskError, AskTimeoutError, HandshakeError, OutcomeUnknownError
+from casty_trio.settings import ShardingSettings
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.client.desks import SHARDS, Desks, NoReply, Note, Notes, Where, spawn_desks, to_entity, wait_for_assignments
 from tests.cluster.membership import simulated_clusters

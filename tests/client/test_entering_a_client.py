@@ -6,9 +6,9 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import ClusterClient, ClusteredActorSystem, ConnectError, ShardEnvelope, UnknownActorError, UsageError
+from casty_trio import ClusterClient, ClusteredActorSystem, ShardEnvelope
 from casty_trio._base.errors import ShardCountError
-from casty_trio.errors import HandshakeError, SettingsError, SystemClosedError
+from casty_trio.errors import ConnectError, HandshakeError, SettingsError, SystemClosedError, UnknownActorError, UsageError
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.client.fake_nodes import fake_node, serve, silent_node

@@ -14,11 +14,11 @@ import pytest
 import trio
 from psycopg.conninfo import make_conninfo
 
-from casty_trio import ActorSystem, Behaviors, ClusterClient, ClusteredActorSystem, MemoryStore
+from casty_trio import ActorSystem, Behaviors, ClusterClient, ClusteredActorSystem
 from casty_trio._stores.member_directory import rotate_secret
-from casty_trio._stores.state_store import StateStore
 from casty_trio.errors import ConnectError
 from casty_trio.settings import ClientSettings
+from casty_trio.stores import MemoryStore, StateStore
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.remote.nodes import until
 from tests.durable.engine.accounts import account_entity, deposit

@@ -8,8 +8,8 @@ import pytest
 import trio
 import trio.testing
 
-from casty_trio import ClusterClient, ClusteredActorSystem, ConnectError, OutcomeUnknownError, Settings, ShardEnvelope
-from casty_trio.errors import ReconnectTimeoutError, SystemClosedError
+from casty_trio import ClusterClient, ClusteredActorSystem, Settings, ShardEnvelope
+from casty_trio.errors import ConnectError, OutcomeUnknownError, ReconnectTimeoutError, SystemClosedError
 from casty_trio.settings import ClientSettings
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.helpers.internals import node_of

@@ -13,22 +13,26 @@ import sniffio
 
 from casty_trio import (
     ActorContext,
-    ActorStoppedError,
-    AskTimeoutError,
     Behavior,
     Behaviors,
     ClusterClient,
-    ConnectError,
     Directive,
     Mailbox,
     OneForOneStrategy,
-    OutcomeUnknownError,
     Settings,
     ShardEnvelope,
-    UsageError,
     discovery,
 )
-from casty_trio.errors import HandshakeError, ReconnectTimeoutError, SystemClosedError
+from casty_trio.errors import (
+    ActorStoppedError,
+    AskTimeoutError,
+    ConnectError,
+    HandshakeError,
+    OutcomeUnknownError,
+    ReconnectTimeoutError,
+    SystemClosedError,
+    UsageError,
+)
 from casty_trio.events import ClientEvent, Connected, ContactPoints, Disconnected, Event, MessageDropped
 from casty_trio.settings import ClientSettings
 from tests.client import client_program

@@ -11,19 +11,9 @@ import pytest
 import trio
 import trio.testing
 
-from casty_trio import (
-    ActorRef,
-    Behavior,
-    Behaviors,
-    ClusterClient,
-    ClusteredActorSystem,
-    Mailbox,
-    MailboxFullError,
-    Settings,
-    ShardEnvelope,
-)
+from casty_trio import ActorRef, Behavior, Behaviors, ClusterClient, ClusteredActorSystem, Mailbox, Settings, ShardEnvelope
 from casty_trio._base.settings import Overflow
-from casty_trio.errors import SettingsError
+from casty_trio.errors import MailboxFullError, SettingsError
 from casty_trio.events import MessageDropped
 from casty_trio.settings import ActorSettings, ClientSettings
 from casty_trio.testing import Simulation, simulate

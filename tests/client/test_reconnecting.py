@@ -7,21 +7,19 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import (
-    ActorStoppedError,
-    Behaviors,
-    ClusterClient,
-    ClusteredActorSystem,
-    ConnectError,
-    OutcomeUnknownError,
-    Settings,
-    ShardEnvelope,
-)
+from casty_trio import Behaviors, ClusterClient, ClusteredActorSystem, Settings, ShardEnvelope
 from casty_trio._wire.transport import messages as wire
 from casty_trio._wire.transport.frames import FrameKind
 from casty_trio._wire.transport.link import open_link
 from casty_trio._wire.transport.session import Identity, Session
-from casty_trio.errors import NotConnectedError, ReconnectTimeoutError, SystemClosedError
+from casty_trio.errors import (
+    ActorStoppedError,
+    ConnectError,
+    NotConnectedError,
+    OutcomeUnknownError,
+    ReconnectTimeoutError,
+    SystemClosedError,
+)
 from casty_trio.settings import ClientSettings, LinkSettings
 from casty_trio.testing import Conditions, SimulatedEnv, Simulation, simulate
 from tests.helpers.internals import entity_home, node_of

@@ -9,8 +9,8 @@ import anyio
 import pytest
 import trio
 
-from casty_trio import ClusterClient, ClusteredActorSystem, ConnectError
-from casty_trio.errors import HandshakeError
+from casty_trio import ClusterClient, ClusteredActorSystem
+from casty_trio.errors import ConnectError, HandshakeError
 from casty_trio.testing import Simulation, simulate
 from tests.client.node_in_thread import NodeInThread
 from tests.sim.shop import (

@@ -10,19 +10,10 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import (
-    ActorRef,
-    AskTimeoutError,
-    Behavior,
-    Behaviors,
-    ClusterClient,
-    ClusteredActorSystem,
-    ShardEnvelope,
-    UnknownActorError,
-)
+from casty_trio import ActorRef, Behavior, Behaviors, ClusterClient, ClusteredActorSystem, ShardEnvelope
 from casty_trio._base.refs.address import ActorAddress
 from casty_trio._client.refs import ClientRef
-from casty_trio.errors import EncodeError, ReplyNotSentError
+from casty_trio.errors import AskTimeoutError, EncodeError, ReplyNotSentError, UnknownActorError
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Simulation, simulate
 from tests.helpers.internals import node_of, peer_statistics, runtime_of

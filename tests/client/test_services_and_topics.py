@@ -11,20 +11,10 @@ import anyio.to_thread
 import pytest
 import sniffio
 
-from casty_trio import (
-    ActorRef,
-    Behaviors,
-    ClusterClient,
-    ClusteredActorSystem,
-    ServiceKey,
-    Settings,
-    ShardEnvelope,
-    Topic,
-    UnknownActorError,
-)
+from casty_trio import ActorRef, Behaviors, ClusterClient, ClusteredActorSystem, ServiceKey, Settings, ShardEnvelope, Topic
 from casty_trio._base.refs.address import ActorAddress
 from casty_trio._client.refs import ClientRef
-from casty_trio.errors import ReconnectTimeoutError, RequestRefusedError, SystemClosedError
+from casty_trio.errors import ReconnectTimeoutError, RequestRefusedError, SystemClosedError, UnknownActorError
 from casty_trio.events import Lagged
 from casty_trio.settings import ClientSettings
 from tests.client.node_in_thread import NodeInThread

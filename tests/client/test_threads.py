@@ -15,7 +15,8 @@ import anyio.lowlevel
 import anyio.to_thread
 import pytest
 
-from casty_trio import ActorRef, Behaviors, ClusterClient, ServiceKey, ShardEnvelope, UsageError
+from casty_trio import ActorRef, Behaviors, ClusterClient, ServiceKey, ShardEnvelope
+from casty_trio.errors import UsageError
 from casty_trio.events import ClientEvent
 from tests.client.node_in_thread import NodeInThread
 from tests.sim.shop import NAME, SHARDS, Carts, GetAll, Name, Put, entity_request

@@ -9,7 +9,8 @@ import pytest
 import trio
 from anyio.abc import TaskStatus
 
-from casty_trio import ClusterClient, ClusteredActorSystem, Entity, ShardEnvelope, UnknownActorError
+from casty_trio import ClusterClient, ClusteredActorSystem, Entity, ShardEnvelope
+from casty_trio.errors import UnknownActorError
 from casty_trio.stores import MemoryStore
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.sim.shop import (

@@ -14,13 +14,14 @@ import pytest
 import trio
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
-from casty_trio import ClusterClient, ClusteredActorSystem, PostgresStore
+from casty_trio import ClusterClient, ClusteredActorSystem
 from casty_trio._stores.runs.records import CommandResult, QueueChange, RunCommand, RunQuery
 from casty_trio._workflows.handles.requests import Apply, ApplyAll, ChangeQueue, Describe, FindRuns, RunRequest
 from casty_trio._workflows.hints import Hint
 from casty_trio._workflows.records import Parent, RunStart, encode_record
 from casty_trio.errors import NotConnectedError, RequestRefusedError, SystemClosedError
 from casty_trio.settings import ClientSettings
+from casty_trio.stores import PostgresStore
 from tests.client.import_shop import Brief, Import, Inbox, Shop, runs, simulated
 from tests.stores.postgres import new_database, query
 

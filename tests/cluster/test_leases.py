@@ -17,11 +17,12 @@ import trustme
 from anyio.abc import ByteStream
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
-from casty_trio import Lease, leases
+from casty_trio import leases
 from casty_trio._cluster.leases import from_text
 from casty_trio._cluster.membership.downing_lease import LEASE_TIMEOUT
 from casty_trio._wire.tls import TlsStream
 from casty_trio.errors import HandshakeError, SettingsError
+from casty_trio.leases import Lease
 from tests.helpers.etcd import etcd_server
 from tests.helpers.kubernetes import NEEDS_KUBERNETES, Namespace
 from tests.stores.postgres import new_database

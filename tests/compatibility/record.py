@@ -25,11 +25,13 @@ from pathlib import Path
 import anyio
 import pytest
 
-from casty_trio import ClusterClient, ClusteredActorSystem, Cron, MemoryStore, add_middleware
+from casty_trio import ClusterClient, ClusteredActorSystem, Cron
 from casty_trio._base.env import RealEnv
 from casty_trio._stores.sqlite import store as sqlite_store
 from casty_trio._wire.transport.frames import HANDSHAKE_KINDS, RUNNING_KINDS, Frame, FrameReader, kind_name
 from casty_trio._wire.transport.session import Session
+from casty_trio.stores import MemoryStore
+from casty_trio.workflows import add_middleware
 from tests.compatibility.frames import LIMITS, SAMPLES, Line, as_text, two_nodes, whole_frame
 from tests.compatibility.shop import (
     FAR,

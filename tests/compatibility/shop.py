@@ -21,13 +21,13 @@ from casty_trio import (
     ClusteredActorSystem,
     Entity,
     Queue,
-    StepAttempt,
     Workflow,
     current_workflow,
     job,
     message,
     step,
 )
+from casty_trio.workflows import StepAttempt
 
 RECORDINGS = Path(__file__).parent / "recordings"
 RELEASES = sorted(folder.name for folder in RECORDINGS.glob("[0-9]*"))

@@ -6,10 +6,11 @@ import anyio
 import pytest
 from anyio.streams.buffered import BufferedByteReceiveStream
 
-from casty_trio import ClusteredActorSystem, MemoryStore
+from casty_trio import ClusteredActorSystem
 from casty_trio._wire.transport.frames import HANDSHAKE_KINDS, RUNNING_KINDS, FrameKind, FrameReader, kind_name
 from casty_trio._wire.transport.messages import unpack_entity
 from casty_trio._wire.transport.session import SessionState
+from casty_trio.stores import MemoryStore
 from tests.compatibility.frames import LIMITS, SAMPLES, Line, body_of, read_lines, two_nodes
 from tests.compatibility.record import record_calls
 from tests.compatibility.shop import RELEASES, Account

@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from casty_trio import ClusteredActorSystem, Cron, add_middleware
+from casty_trio import ClusteredActorSystem, Cron
+from casty_trio.workflows import add_middleware
 from tests.compatibility.shop import (
     FAR,
     RECORDINGS,

@@ -22,7 +22,6 @@ from casty_trio import (
     ClusterClient,
     ClusteredActorSystem,
     Every,
-    MemoryStore,
     Queue,
     ServiceKey,
     Topic,
@@ -39,6 +38,7 @@ from casty_trio._wire.transport.frames import FrameKind, kind_name
 from casty_trio._workflows.handles.requests import RunRequest
 from casty_trio.errors import CastyError, HandshakeError, RequestRefusedError
 from casty_trio.settings import AccessSettings
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import Simulation
 from tests.cluster.membership.simulated_clusters import NAME, PORT, cluster, run
 from tests.durable.entities.notebooks import Notebook, Written

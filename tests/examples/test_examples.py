@@ -12,7 +12,8 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from casty_trio import ActorSystem, Behaviors, MemoryStore
+from casty_trio import ActorSystem, Behaviors
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import Simulation
 from examples.guides import online_users, totals
 from tests.cluster.membership.simulated_clusters import cluster, run

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from casty_trio import UnknownActorError
 from casty_trio._cluster.broadcast import AllMembersRef
 from casty_trio._cluster.membership.membership_view import unreachable_pairs
+from casty_trio.errors import UnknownActorError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -19,11 +19,10 @@ from casty_trio import (
     Mailbox,
     OneForOneStrategy,
     Passivation,
-    UsageError,
     Workflow,
     step,
 )
-from casty_trio.errors import SettingsError
+from casty_trio.errors import SettingsError, UsageError
 from casty_trio.events import Event
 from casty_trio.settings import (
     AccessSettings,
@@ -128,7 +127,7 @@ def distributed_behaviors() -> Iterator[Row]:
     for name in ("lease_interval", "lease_timeout", "lease_lost_after"):
         allowed, bad = f"{POSITIVE[0]} and finite", [*POSITIVE[1], math.inf]
         yield f"SingletonSettings.{name}", keyword(SingletonSettings, name), allowed, bad
-    lease = of_class("casty_trio.Lease")
+    lease = of_class("casty_trio.leases.Lease")
     yield "lease", lambda value: Behaviors.singleton(Behaviors.ignore(), lease=value), *lease
     role = "None or a name of at most 64 characters"
     yield "role", lambda value: Behaviors.singleton(Behaviors.ignore(), role=value), role, ["", 5, b"x", "x" * 65]

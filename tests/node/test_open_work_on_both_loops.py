@@ -12,17 +12,8 @@ import anyio
 import pytest
 from trio.testing import MockClock
 
-from casty_trio import (
-    ActorContext,
-    ActorRef,
-    ActorSystem,
-    AskError,
-    Behavior,
-    Behaviors,
-    ClusteredActorSystem,
-    Deregister,
-    ServiceKey,
-)
+from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors, ClusteredActorSystem, Deregister, ServiceKey
+from casty_trio.errors import AskError
 from casty_trio.settings import ActorSettings
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.membership.test_on_both_loops import create_node, running_cluster

@@ -18,18 +18,10 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 import msgspec
 import trio
 
-from casty_trio import (
-    ActorContext,
-    ActorRef,
-    AskError,
-    Behavior,
-    Behaviors,
-    ClusteredActorSystem,
-    MemoryStore,
-    NodeDownedError,
-    Passivation,
-)
+from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem, Passivation
 from casty_trio._stores.records import DueMessage, StateClaim, StateCommit, StoredMessage, StoredState
+from casty_trio.errors import AskError, NodeDownedError
+from casty_trio.stores import MemoryStore
 from casty_trio.testing._simulation import NodeProgram, SimulatedEnv
 from tests.helpers.fault_plans.observer import Invariant, Life
 from tests.sim.hand_offs import HandOffs

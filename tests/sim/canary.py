@@ -11,7 +11,8 @@ from typing import Any
 
 import trio
 
-from casty_trio import CastyError, ClusterClient, ShardEnvelope
+from casty_trio import ClusterClient, ShardEnvelope
+from casty_trio.errors import CastyError
 from casty_trio.events import Event, Lagged
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.helpers.internals import message_counts

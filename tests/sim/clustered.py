@@ -10,9 +10,8 @@ from typing import Any
 import trio
 
 from casty_trio import ClusteredActorSystem, ClusterState, MemberStatus
-from casty_trio._base.interfaces.events import MemberExited
 from casty_trio.errors import NodeDownedError
-from casty_trio.events import Event, MemberDowned, MemberLeft, MemberRemoved, UnreachableMember
+from casty_trio.events import Event, MemberDowned, MemberExited, MemberLeft, MemberRemoved, UnreachableMember
 from casty_trio.testing import Network, SimulatedEnv
 from casty_trio.testing._simulation import NodeProgram
 from tests.helpers.fault_plans.observer import Invariant, Life

@@ -10,10 +10,8 @@ from typing import Final
 
 import trio
 
-from casty_trio import AskError
-from casty_trio._base.errors import HandlerTimeoutError
 from casty_trio._workflows.worker.exchange.take_planner import PAUSED_INTERVAL
-from casty_trio.errors import StaleOwnerError
+from casty_trio.errors import AskError, HandlerTimeoutError, StaleOwnerError
 from casty_trio.events import ActorFailed, Event
 from casty_trio.testing._simulation import WALL_TIME_AT_START
 from tests.helpers.fault_plans.observer import Invariant, Life

@@ -9,9 +9,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from casty_trio import AskError
-from casty_trio._base.errors import HandlerTimeoutError
-from casty_trio.errors import CircularAskError, KeyReusedError, StaleOwnerError
+from casty_trio.errors import AskError, CircularAskError, HandlerTimeoutError, KeyReusedError, StaleOwnerError
 from casty_trio.events import ActorFailed, Event
 from tests.helpers.fault_plans.observer import Invariant, Life
 from tests.sim.store_server import StoreServer

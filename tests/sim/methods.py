@@ -17,8 +17,8 @@ from typing import Final, NamedTuple
 
 import trio
 
-from casty_trio import AskError, ClusterClient, ClusteredActorSystem
-from casty_trio.errors import ConnectError, EventsDeletedError, KeyReusedError
+from casty_trio import ClusterClient, ClusteredActorSystem
+from casty_trio.errors import AskError, ConnectError, EventsDeletedError, KeyReusedError
 from casty_trio.testing import SimulatedEnv
 from casty_trio.testing._simulation import NodeProgram
 from tests.helpers.fault_plans import faults

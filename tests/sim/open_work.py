@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
 
 import trio
 
-from casty_trio import ActorContext, ActorRef, AskError, Behavior, Behaviors, ClusteredActorSystem
+from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem
+from casty_trio.errors import AskError
 from tests.helpers.fault_plans.observer import Invariant
 
 if TYPE_CHECKING:

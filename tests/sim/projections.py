@@ -14,8 +14,9 @@ from typing import Final
 
 import trio
 
-from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem, Lease, Settings
+from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem, Settings
 from casty_trio._actors.behaviors.projection import PersistedEvent
+from casty_trio.leases import Lease
 from casty_trio.settings import SingletonSettings
 from casty_trio.testing import SimulatedEnv
 from casty_trio.testing._simulation import NodeProgram

@@ -17,10 +17,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
-from casty_trio import ClusteredActorSystem, MemoryStore, NodeDownedError
+from casty_trio import ClusteredActorSystem
 from casty_trio._base.interfaces.shared_data import Entry, EntryId
 from casty_trio._durable.shared_data import storage
-from casty_trio.errors import NotEnoughNodesError
+from casty_trio.errors import NodeDownedError, NotEnoughNodesError
+from casty_trio.stores import MemoryStore
 from casty_trio.testing._simulation import NodeProgram, SimulatedEnv
 from tests.helpers.fault_plans.observer import Invariant, Life
 from tests.sim.accounts import SimulatedStore

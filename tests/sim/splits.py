@@ -17,25 +17,19 @@ from typing import Any, Final
 
 import trio
 
-from casty_trio import (
-    ActorContext,
-    ActorRef,
-    AskError,
-    Behavior,
-    Behaviors,
-    ClusteredActorSystem,
+from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem, MemberStatus
+from casty_trio.cluster import (
     Decision,
     DownAll,
     DowningStrategy,
     KeepLease,
     KeepMajority,
     KeepOldest,
-    Lease,
-    MemberStatus,
-    NodeDownedError,
     Situation,
     StaticQuorum,
 )
+from casty_trio.errors import AskError, NodeDownedError
+from casty_trio.leases import Lease
 from casty_trio.testing._simulation import NodeProgram, SimulatedEnv
 from tests.helpers.fault_plans.faults import Crash, Isolate, LongPause, Partition, Pause, Restart, Stall
 from tests.helpers.fault_plans.observer import Invariant

@@ -18,9 +18,9 @@ from typing import Final
 
 import trio
 
-from casty_trio import ActorFailedError, AskError, ClusteredActorSystem, Entity, Passivation
+from casty_trio import ClusteredActorSystem, Entity, Passivation
 from casty_trio._actors.asks.retries import was_not_handled
-from casty_trio.errors import NotEnoughNodesError, NotJoinedError
+from casty_trio.errors import ActorFailedError, AskError, NotEnoughNodesError, NotJoinedError
 from casty_trio.testing._simulation import NodeProgram
 from tests.helpers.fault_plans import faults
 from tests.helpers.fault_plans.faults import Partition, Step

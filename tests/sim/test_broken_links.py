@@ -8,7 +8,8 @@ from random import Random
 import pytest
 import trio
 
-from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem, Entity, MemoryStore
+from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem, Entity
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.cluster.membership.simulated_clusters import Cluster, cluster
 from tests.helpers.long_cases import long_after

@@ -12,8 +12,9 @@ from itertools import count
 import pytest
 import trio
 
-from casty_trio import Behaviors, ClusteredActorSystem, Entity, MemoryStore
+from casty_trio import Behaviors, ClusteredActorSystem, Entity
 from casty_trio._actors.behaviors.projection import PersistedEvent
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import Simulation
 from tests.cluster.membership.simulated_clusters import Cluster, cluster, run
 from tests.helpers.long_cases import long_after

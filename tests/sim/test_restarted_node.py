@@ -8,18 +8,8 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import (
-    ActorRef,
-    ActorStoppedError,
-    AskTimeoutError,
-    Behavior,
-    Behaviors,
-    ClusterClient,
-    ClusteredActorSystem,
-    MailboxFullError,
-    OutcomeUnknownError,
-    ShardEnvelope,
-)
+from casty_trio import ActorRef, Behavior, Behaviors, ClusterClient, ClusteredActorSystem, ShardEnvelope
+from casty_trio.errors import ActorStoppedError, AskTimeoutError, MailboxFullError, OutcomeUnknownError
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.helpers.long_cases import long_after
 from tests.sim.shop import NAME, PORT, Ctx, assert_no_message_lost, entity_request, make_client, running_tasks, small_link

@@ -6,8 +6,8 @@ from unittest.mock import patch
 
 import pytest
 
-from casty_trio import KeepLease
 from casty_trio._cluster.remote.dialer import Dialer
+from casty_trio.cluster import KeepLease
 from casty_trio.testing._simulation import NodeProgram
 from tests.helpers.fault_plans.faults import LongPause
 from tests.helpers.fault_plans.observer import InvariantError

@@ -20,7 +20,8 @@ from typing import Final, Literal, NamedTuple, Protocol
 import anyio
 import trio
 
-from casty_trio import ApplicationError, Backoff, Entity, Passivation, StepFailedError, Workflow, WorkflowCancelled, step
+from casty_trio import ApplicationError, Backoff, Entity, Passivation, Workflow, WorkflowCancelled, step
+from casty_trio.errors import StepFailedError
 from tests.sim.tills import PlannedBugError
 
 DESKS: Final = ("north", "south")

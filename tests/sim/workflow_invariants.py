@@ -10,10 +10,8 @@ from typing import Any, Final
 import msgspec
 import trio
 
-from casty_trio import AskError
-from casty_trio._base.errors import HandlerTimeoutError
 from casty_trio._workflows.worker.run.phase_transitions import CRASHED
-from casty_trio.errors import CircularAskError, KeyReusedError, StaleOwnerError
+from casty_trio.errors import AskError, CircularAskError, HandlerTimeoutError, KeyReusedError, StaleOwnerError
 from casty_trio.events import ActorFailed, Event
 from casty_trio.testing._simulation import WALL_TIME_AT_START
 from tests.helpers.fault_plans.observer import Invariant, Life

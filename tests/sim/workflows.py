@@ -15,8 +15,14 @@ from typing import Final
 
 import trio
 
-from casty_trio import AskError, AwaitedWorkflowCancelledError, ClusteredActorSystem, StepFailedError
-from casty_trio.errors import WorkflowEndedError, WorkflowPausedError
+from casty_trio import ClusteredActorSystem
+from casty_trio.errors import (
+    AskError,
+    AwaitedWorkflowCancelledError,
+    StepFailedError,
+    WorkflowEndedError,
+    WorkflowPausedError,
+)
 from casty_trio.testing._simulation import NodeProgram
 from tests.helpers.fault_plans import faults
 from tests.helpers.fault_plans.observer import Invariant

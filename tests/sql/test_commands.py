@@ -16,10 +16,10 @@ from casty_trio._node.monitoring.stored_values import message_detail
 from casty_trio._stores.records import StateClaim, StateCommit, StoredMessage
 from casty_trio._stores.runs.outbox import stored_command
 from casty_trio._stores.runs.records import RunCommand, RunQuery
-from casty_trio._stores.state_store import StateStore
 from casty_trio._workflows import outbox_delivery
 from casty_trio.sql import Outbox
 from casty_trio.sql._outbox import take_rows
+from casty_trio.stores import StateStore
 from casty_trio.testing import TestSystem
 from tests.sql.sessions import new_database
 from tests.sql.test_moving_rows import has_rows, letters, moved, opened, session

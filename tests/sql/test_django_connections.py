@@ -8,8 +8,9 @@ import django.db
 import pytest
 from asgiref.sync import sync_to_async
 
-from casty_trio import Backoff, ClusteredActorSystem, Entity, MemoryStore, Workflow, step
+from casty_trio import Backoff, ClusteredActorSystem, Entity, Workflow, step
 from casty_trio.errors import ActorFailedError
+from casty_trio.stores import MemoryStore
 from tests.sql.sessions import django_alias
 from tests.stores.postgres import new_database, query
 

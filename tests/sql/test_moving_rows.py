@@ -26,13 +26,12 @@ from casty_trio._durable.engine.store_calls import BATCH
 from casty_trio._stores.records import StoredMessage
 from casty_trio._stores.sql_store import MAX_MOVED_BYTES, POSTED_COLUMNS, SqlStore, posted_row
 from casty_trio._stores.sqlite import store as sqlite_store
-from casty_trio._stores.state_store import StateStore
 from casty_trio._stores.store_urls import parse_store
 from casty_trio.errors import StoreUnavailableError
 from casty_trio.settings import TraceSettings
 from casty_trio.sql import Outbox
 from casty_trio.sql._outbox import take_rows
-from casty_trio.stores import MemoryStore, SqliteStore
+from casty_trio.stores import MemoryStore, SqliteStore, StateStore
 from casty_trio.testing import TestSystem
 from tests.sql.sessions import new_database, query
 from tests.sql.test_outbox import Approval, Lines, Note, Notebook, Review

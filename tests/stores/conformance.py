@@ -27,7 +27,8 @@ from casty_trio._stores.records import (
     StoredState,
 )
 from casty_trio._stores.state_index import StatePage, StateQuery, UnindexedState
-from casty_trio._stores.state_store import MAX_ATTEMPTS, MAX_KEY_BYTES, StateStore
+from casty_trio._stores.state_store import MAX_ATTEMPTS, MAX_KEY_BYTES
+from casty_trio.stores import StateStore
 
 
 async def check_state_store(create: Callable[[], StateStore]) -> None:

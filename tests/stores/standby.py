@@ -6,7 +6,7 @@ import sqlite3
 from collections.abc import Callable
 from contextlib import closing
 
-from casty_trio import MemoryStore
+from casty_trio.stores import MemoryStore
 
 
 def stop_replication(store: MemoryStore) -> Callable[[], None]:

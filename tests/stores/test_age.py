@@ -6,8 +6,9 @@ import anyio
 import pytest
 from trio.testing import MockClock
 
-from casty_trio import ActorSystem, MemoryStore
+from casty_trio import ActorSystem
 from casty_trio._stores.records import StateClaim, StateCommit, StoredReply
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import wait_all_tasks_blocked
 
 pytestmark = pytest.mark.anyio

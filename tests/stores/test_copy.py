@@ -22,17 +22,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from casty_trio import (
-    ActorContext,
-    ActorRef,
-    ActorSystem,
-    Behavior,
-    Behaviors,
-    ClusteredActorSystem,
-    Every,
-    MemoryStore,
-    job,
-)
+from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors, ClusteredActorSystem, Every, job
 from casty_trio._base.errors import StoreLayoutError
 from casty_trio._cli.commands import main
 from casty_trio._cluster.membership.member_table import MemberChange, MemberRow
@@ -43,10 +33,11 @@ from casty_trio._stores.records import FailedMessage, StateClaim, StateCommit, S
 from casty_trio._stores.runs.records import QueueChange, QueueLimits, RunCommand, RunRow, WorkerRow
 from casty_trio._stores.sql_store import MAX_ERASED, SqlStore
 from casty_trio._stores.state_index import StateQuery
-from casty_trio._stores.state_store import MAX_ATTEMPTS, StateStore
+from casty_trio._stores.state_store import MAX_ATTEMPTS
 from casty_trio._stores.store_urls import parse_store
 from casty_trio.errors import SettingsError
 from casty_trio.sql import first_time_sync
+from casty_trio.stores import MemoryStore, StateStore
 from casty_trio.testing import Simulation, simulate
 from tests.sim.shop import make_node
 from tests.stores.postgres import new_database

@@ -11,11 +11,11 @@ import anyio
 import psycopg
 import pytest
 
-from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors, PostgresStore, SqliteStore
+from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors
 from casty_trio._stores.records import StateClaim, StateCommit, StoredMessage
-from casty_trio._stores.state_store import StateStore
 from casty_trio._wire.serialization.stored.state_codec import encode
 from casty_trio.events import DeadLetter
+from casty_trio.stores import PostgresStore, SqliteStore, StateStore
 from tests.helpers.event_loops import long_on_asyncio
 from tests.stores.postgres import new_database, query
 

@@ -16,15 +16,15 @@ import pytest
 import trio
 from psycopg.conninfo import make_conninfo
 
-from casty_trio import ActorSystem, ClusteredActorSystem, PostgresStore, Settings
+from casty_trio import ActorSystem, ClusteredActorSystem, Settings
 from casty_trio._base.errors import StoreLayoutError
 from casty_trio._cli.commands import main
 from casty_trio._stores import layout
 from casty_trio._stores.records import StateClaim, StateCommit
-from casty_trio._stores.state_store import StateStore
 from casty_trio._stores.store_urls import parse_store
 from casty_trio.errors import SettingsError, StoreUnavailableError
 from casty_trio.settings import ActorSettings
+from casty_trio.stores import PostgresStore, StateStore
 from tests.durable.engine.accounts import account, deposit
 from tests.stores.conformance import check_state_store
 from tests.stores.migrations import add_migration, added_columns, run_sql

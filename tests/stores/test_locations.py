@@ -7,9 +7,10 @@ from typing import Any
 
 import pytest
 
-from casty_trio import ActorSystem, ClusteredActorSystem, MemoryStore, PostgresStore, SqliteStore
+from casty_trio import ActorSystem, ClusteredActorSystem
 from casty_trio._stores.store_urls import parse_store
 from casty_trio.errors import SettingsError
+from casty_trio.stores import MemoryStore, PostgresStore, SqliteStore
 
 
 def test_store_stays_as_it_is() -> None:

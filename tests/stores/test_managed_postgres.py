@@ -17,12 +17,13 @@ from alembic.autogenerate import compare_metadata
 from alembic.runtime.migration import MigrationContext
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
-from casty_trio import ClusterClient, ClusteredActorSystem, Entity, PostgresStore
+from casty_trio import ClusterClient, ClusteredActorSystem, Entity
 from casty_trio._base.errors import StoreLoginError
 from casty_trio._stores.postgres import store as postgres_store
 from casty_trio.errors import SettingsError
 from casty_trio.leases import PostgresLease
 from casty_trio.sql import Outbox, first_time_sync
+from casty_trio.stores import PostgresStore
 from tests.cluster.remote.nodes import until
 from tests.stores.postgres import new_database, pgbouncer, query, shared_server
 

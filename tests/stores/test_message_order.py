@@ -9,18 +9,10 @@ import anyio
 import pytest
 from trio.testing import MockClock
 
-from casty_trio import (
-    ActorContext,
-    ActorSystem,
-    Behavior,
-    Behaviors,
-    ClusterClient,
-    ClusteredActorSystem,
-    MemoryStore,
-    OneForOneStrategy,
-)
+from casty_trio import ActorContext, ActorSystem, Behavior, Behaviors, ClusterClient, ClusteredActorSystem, OneForOneStrategy
 from casty_trio._stores.records import FailedMessage, StateClaim, StateCommit, StoredMessage
 from casty_trio._wire.serialization.stored.state_codec import encode
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import Simulation, simulate
 from tests.sim.shop import Carts, run_node_and_client
 

@@ -16,12 +16,13 @@ import pytest
 from anyio.abc import SocketStream, TaskStatus
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
-from casty_trio import ClusteredActorSystem, PostgresStore, Workflow, step
+from casty_trio import ClusteredActorSystem, Workflow, step
 from casty_trio._cluster.membership.member_table import MemberChange, MemberRow
 from casty_trio._stores.postgres.statements import MAX_PREPARED
 from casty_trio._stores.records import StateClaim, StateCommit, StoredMessage, StoredReply, StoredState
 from casty_trio._stores.runs.records import CommandResult, RunCommand
 from casty_trio.leases import PostgresLease
+from casty_trio.stores import PostgresStore
 from tests.cluster.remote.nodes import until
 from tests.helpers.event_loops import long_on_asyncio
 from tests.stores.conformance import check_state_store

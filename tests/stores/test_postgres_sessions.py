@@ -15,7 +15,8 @@ import pytest
 import trustme
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
-from casty_trio import ClusteredActorSystem, Entity, PostgresStore
+from casty_trio import ClusteredActorSystem, Entity
+from casty_trio.stores import PostgresStore
 from tests.helpers.event_loops import long_on_asyncio
 from tests.stores.postgres import new_database, query
 

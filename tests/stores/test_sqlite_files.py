@@ -11,11 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from casty_trio import ActorSystem, SqliteStore
+from casty_trio import ActorSystem
 from casty_trio._stores.records import StateClaim, StateCommit
 from casty_trio._stores.sqlite import mounts
 from casty_trio.errors import SettingsError
 from casty_trio.sql import Outbox
+from casty_trio.stores import SqliteStore
 from tests.durable.engine.accounts import Balance, account, deposit
 from tests.helpers.long_cases import long_after
 

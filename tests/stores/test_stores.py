@@ -16,7 +16,6 @@ import pytest
 from psycopg.sql import SQL
 from trio.testing import MockClock
 
-from casty_trio import MemoryStore, PostgresStore, SqliteStore
 from casty_trio._base.errors import StoreLayoutError
 from casty_trio._stores import sql_store
 from casty_trio._stores.postgres.store import DELETE
@@ -26,6 +25,7 @@ from casty_trio._stores.sqlite import store as sqlite_store
 from casty_trio._stores.sqlite.store import Database
 from casty_trio._stores.state_index import StatePage, StateQuery, UnindexedState, entries
 from casty_trio.errors import SettingsError
+from casty_trio.stores import MemoryStore, PostgresStore, SqliteStore
 from tests.helpers.event_loops import run
 from tests.stores.conformance import check_state_store
 from tests.stores.postgres import new_database

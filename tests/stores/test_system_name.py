@@ -12,13 +12,14 @@ import anyio
 import pytest
 import trio
 
-from casty_trio import ActorSystem, ClusterClient, ClusteredActorSystem, Entity, MemoryStore
+from casty_trio import ActorSystem, ClusterClient, ClusteredActorSystem, Entity
 from casty_trio._base.env import Env
 from casty_trio._base.errors import WrongStoreError
 from casty_trio._cli.commands import main
 from casty_trio._cluster.membership.member_table import MemberChange, MemberRow
 from casty_trio._stores.system_name import rename_system
 from casty_trio.errors import SettingsError
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import Simulation, simulate
 from tests.stores.postgres import new_database
 

@@ -13,7 +13,6 @@ import trio.testing
 
 from casty_trio import (
     ActorContext,
-    ActorFailedError,
     ActorSystem,
     Behavior,
     Behaviors,
@@ -23,7 +22,7 @@ from casty_trio import (
     OneForOneStrategy,
     ShardEnvelope,
 )
-from casty_trio.errors import SettingsError
+from casty_trio.errors import ActorFailedError, SettingsError
 from casty_trio.testing import ActorFailures, Simulation, UnexpectedFailureError, simulate
 
 

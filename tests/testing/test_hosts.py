@@ -13,8 +13,9 @@ import trio.testing
 from anyio.abc import ByteStream
 from hypothesis import given, strategies as st
 
-from casty_trio import ActorSystem, MemoryStore
+from casty_trio import ActorSystem
 from casty_trio.errors import UsageError
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import Conditions, SimulatedEnv, Simulation, simulate
 
 Program = Callable[[SimulatedEnv, str], Awaitable[object]]

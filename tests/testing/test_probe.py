@@ -12,8 +12,8 @@ import pytest
 from trio.testing import MockClock
 from typing_extensions import TypeAliasType
 
-from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors, UsageError
-from casty_trio.errors import SettingsError
+from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors
+from casty_trio.errors import SettingsError, UsageError
 from casty_trio.testing import Simulation, TestProbe, simulate, wait_all_tasks_blocked
 
 pytestmark = pytest.mark.anyio

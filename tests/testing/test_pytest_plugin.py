@@ -16,7 +16,8 @@ ROOT = Path(__file__).parents[2]
 
 PROGRAM = """
 import anyio, pytest, pytest_asyncio, sniffio
-from casty_trio import ActorSystem, Behaviors, Directive, Entity, MemoryStore, OneForOneStrategy
+from casty_trio import ActorSystem, Behaviors, Directive, Entity, OneForOneStrategy
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import TestProbe, wait_all_tasks_blocked
 
 pytestmark = pytest.mark.{mark}

@@ -8,7 +8,7 @@ import anyio
 import pytest
 from trio.testing import MockClock
 
-from casty_trio import UsageError
+from casty_trio.errors import UsageError
 from casty_trio.testing import virtual_time, wait_all_tasks_blocked
 from tests.helpers.event_loops import run
 

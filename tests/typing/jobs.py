@@ -8,9 +8,8 @@ from typing import Any, assert_type
 from sqlalchemy.ext.asyncio import AsyncSession
 
 from casty_trio import ClusterClient, ClusteredActorSystem, Cron, Entity, Every, Queue, Rate, SyncClient, Workflow, job, step
-from casty_trio._workflows.queue_options import QueueInfo
-from casty_trio._workflows.schedules.schedule_info import ScheduleInfo
 from casty_trio.sql import Outbox, first_time, first_time_sync, prune_calls, prune_calls_sync
+from casty_trio.workflows import QueueInfo, ScheduleInfo
 
 
 @dataclass

@@ -3,17 +3,9 @@
 from dataclasses import dataclass
 from typing import Any, assert_type
 
-from casty_trio import (
-    ActorRef,
-    Behavior,
-    Behaviors,
-    ClusteredActorSystem,
-    DaemonsRef,
-    EntityInfo,
-    Passivation,
-    ShardEnvelope,
-)
+from casty_trio import ActorRef, Behavior, Behaviors, ClusteredActorSystem, Passivation, ShardEnvelope
 from casty_trio._actors.behaviors.behavior import Daemons, Sharded
+from casty_trio.cluster import DaemonsRef, EntityInfo
 from tests.typing.messages import Add, Get, Message, counter
 
 

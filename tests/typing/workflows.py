@@ -7,17 +7,8 @@ from uuid import UUID
 
 import anyio
 
-from casty_trio import (
-    Backoff,
-    ClusterClient,
-    ClusteredActorSystem,
-    Entity,
-    Workflow,
-    WorkflowHandle,
-    WorkflowInfo,
-    current_workflow,
-    step,
-)
+from casty_trio import Backoff, ClusterClient, ClusteredActorSystem, Entity, Workflow, WorkflowHandle, current_workflow, step
+from casty_trio.workflows import WorkflowInfo
 
 
 @dataclass

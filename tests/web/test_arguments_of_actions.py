@@ -12,7 +12,8 @@ import pytest
 from starlette.routing import BaseRoute, Mount, Route
 from starlette.types import Message
 
-from casty_trio import Every, Inspector, web
+from casty_trio import Every, web
+from casty_trio.cluster import Inspector
 from casty_trio.errors import AskTimeoutError
 from casty_trio.testing import TestSystem
 from tests.cli.test_bulk_actions import office, print_labels, statuses

@@ -18,19 +18,10 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
-from casty_trio import (
-    ApplicationError,
-    AskError,
-    ClusterClient,
-    ClusteredActorSystem,
-    Entity,
-    MemoryStore,
-    SettingsError,
-    UsageError,
-    errors,
-    web,
-)
+from casty_trio import ApplicationError, ClusterClient, ClusteredActorSystem, Entity, errors, web
 from casty_trio._base import errors as private_errors
+from casty_trio.errors import AskError, SettingsError, UsageError
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import TestSystem
 from casty_trio.web._error_responses import status_of
 

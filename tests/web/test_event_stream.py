@@ -19,8 +19,8 @@ from starlette.requests import Request
 from starlette.types import Message
 from trio.testing import MockClock
 
-from casty_trio import ClusteredActorSystem, Entity, SettingsError, web
-from casty_trio.errors import WorkflowPausedError
+from casty_trio import ClusteredActorSystem, Entity, web
+from casty_trio.errors import SettingsError, WorkflowPausedError
 from casty_trio.testing import ActorFailures, TestSystem
 from tests.workflows.office import Approval, Job, Office, Script, decline, fail, open_office, wait_for_approval
 

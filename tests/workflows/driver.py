@@ -12,7 +12,6 @@ from typing import Any, Final, Literal, NamedTuple
 import pytest
 from hypothesis import strategies as st
 
-from casty_trio import Saga, StepFailedError
 from casty_trio._durable.entities.application_errors import ErrorCodec
 from casty_trio._wire.serialization.codec import Codec
 from casty_trio._wire.serialization.stored.state_codec import StateCodec, encode
@@ -21,6 +20,8 @@ from casty_trio._workflows.loop.cancellation import wait_for_all
 from casty_trio._workflows.records import EntryKind, JournalEntry, OperationKind
 from casty_trio._workflows.replay.execution import RUNNING, Execution, Request
 from casty_trio._workflows.replay.matching import Arguments
+from casty_trio.errors import StepFailedError
+from casty_trio.workflows import Saga
 from tests.workflows.programs import Block, Interpreter, RefusedError, statements
 
 ERRORS: Final = ErrorCodec(StateCodec(Codec(), lambda _: None, lambda *_: pytest.fail("there is no ref")))

@@ -10,18 +10,9 @@ from typing import Any, TypeAlias
 import anyio
 import pytest
 
-from casty_trio import (
-    ApplicationError,
-    AwaitedWorkflowCancelledError,
-    Backoff,
-    ClusteredActorSystem,
-    Entity,
-    MemoryStore,
-    Workflow,
-    WorkflowHandle,
-    step,
-)
-from casty_trio.errors import WorkflowPausedError
+from casty_trio import ApplicationError, Backoff, ClusteredActorSystem, Entity, Workflow, WorkflowHandle, step
+from casty_trio.errors import AwaitedWorkflowCancelledError, WorkflowPausedError
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import TestSystem
 
 Script: TypeAlias = Callable[["Job"], Awaitable[object]]

@@ -13,9 +13,11 @@ from typing import Final, Literal, NamedTuple, Protocol, TypeAlias
 import anyio
 from hypothesis import strategies as st
 
-from casty_trio import ApplicationError, Saga, StepFailedError
+from casty_trio import ApplicationError
 from casty_trio._base.failures import leaf_errors
 from casty_trio._workflows.records import OperationKind
+from casty_trio.errors import StepFailedError
+from casty_trio.workflows import Saga
 
 Kind: TypeAlias = Literal[
     "step", "poll", "report", "locked", "ask", "receive", "timed receive", "child", "sleep", "note", "checkpoint", "fail",

@@ -7,13 +7,7 @@ from typing import Any
 import anyio
 import pytest
 
-from casty_trio import (
-    AwaitedWorkflowCancelledError,
-    StepFailedError,
-)
-from casty_trio.errors import (
-    UnknownWorkflowError,
-)
+from casty_trio.errors import AwaitedWorkflowCancelledError, StepFailedError, UnknownWorkflowError
 from casty_trio.testing import TestSystem
 from tests.helpers.event_loops import long_on_asyncio
 from tests.helpers.long_cases import long_after

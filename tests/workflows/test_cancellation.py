@@ -8,10 +8,8 @@ from typing import Any
 import anyio
 import pytest
 
-from casty_trio import (
-    AwaitedWorkflowCancelledError,
-    WorkflowCancelled,
-)
+from casty_trio import WorkflowCancelled
+from casty_trio.errors import AwaitedWorkflowCancelledError
 from tests.helpers.event_loops import long_on_asyncio
 from tests.helpers.long_cases import long_after
 from tests.workflows.office import (

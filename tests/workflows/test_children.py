@@ -8,8 +8,8 @@ from typing import Any
 import anyio
 import pytest
 
-from casty_trio import AwaitedWorkflowCancelledError, WorkflowCancelled, WorkflowHandle
-from casty_trio.errors import WorkflowExistsError
+from casty_trio import WorkflowCancelled, WorkflowHandle
+from casty_trio.errors import AwaitedWorkflowCancelledError, WorkflowExistsError
 from tests.helpers.event_loops import long_on_asyncio
 from tests.typing.workflows import Delivery, Parcel, Shipping
 from tests.workflows.office import (

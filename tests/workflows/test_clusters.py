@@ -9,14 +9,9 @@ from typing import Any
 import anyio
 import pytest
 
-from casty_trio import (
-    ClusterClient,
-    ClusteredActorSystem,
-    MemoryStore,
-)
-from casty_trio.errors import (
-    WorkflowPausedError,
-)
+from casty_trio import ClusterClient, ClusteredActorSystem
+from casty_trio.errors import WorkflowPausedError
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import Simulation
 from tests.cluster.membership.simulated_clusters import NAME, PORT, cluster, run
 from tests.workflows.office import (

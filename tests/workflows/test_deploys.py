@@ -10,14 +10,8 @@ from typing import Any
 import anyio
 import pytest
 
-from casty_trio import (
-    ApplicationError,
-    StepFailedError,
-    Workflow,
-    WorkflowCancelled,
-    step,
-)
-from casty_trio.errors import WorkflowPausedError
+from casty_trio import ApplicationError, Workflow, WorkflowCancelled, step
+from casty_trio.errors import StepFailedError, WorkflowPausedError
 from casty_trio.testing import ActorFailures, TestSystem
 from tests.helpers.event_loops import long_on_asyncio
 from tests.helpers.long_cases import long_after

@@ -18,8 +18,8 @@ import pytest
 import trio
 from psycopg.conninfo import conninfo_to_dict
 
-from casty_trio import AwaitedWorkflowCancelledError, ClusterClient, Queue
-from casty_trio.errors import WorkflowEndedError
+from casty_trio import ClusterClient, Queue
+from casty_trio.errors import AwaitedWorkflowCancelledError, WorkflowEndedError
 from tests.stores.postgres import crash, pgbouncer, postgres_server
 from tests.workflows import depot_node
 from tests.workflows.depot_node import (

@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 
-from casty_trio import ClusterClient, Entity, UsageError, Workflow, step
+from casty_trio import ClusterClient, Entity, Workflow, step
 from casty_trio._cli.imports import import_object
-from casty_trio.errors import ConnectError, WorkflowPausedError
+from casty_trio.errors import ConnectError, UsageError, WorkflowPausedError
 from casty_trio.testing import TestSystem
 from tests.helpers.event_loops import only_on_trio
 

@@ -11,9 +11,9 @@ from typing import Any
 import anyio
 import pytest
 
-from casty_trio import NonRetryableError, StepFailedError, Workflow, WorkflowContext, WorkflowHandle
+from casty_trio import NonRetryableError, Workflow, WorkflowContext, WorkflowHandle
 from casty_trio._base.event_loop.loop_thread import await_on_asyncio
-from casty_trio.errors import WorkflowPausedError
+from casty_trio.errors import StepFailedError, WorkflowPausedError
 from casty_trio.testing import ActorFailures, TestSystem
 
 pytestmark = pytest.mark.extended

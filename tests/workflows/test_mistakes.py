@@ -13,11 +13,12 @@ import anyio.to_thread
 import pytest
 import trio
 
-from casty_trio import ApplicationError, ClusteredActorSystem, UsageError, Workflow, WorkflowCancelled, step
+from casty_trio import ApplicationError, ClusteredActorSystem, Workflow, WorkflowCancelled, step
 from casty_trio.errors import (
     EncodeError,
     InvalidCallError,
     UnknownWorkflowError,
+    UsageError,
     WorkflowInboxFullError,
     WorkflowPausedError,
 )

@@ -8,7 +8,8 @@ from datetime import timedelta
 import anyio
 import pytest
 
-from casty_trio import ApplicationError, StepFailedError, WorkflowCancelled
+from casty_trio import ApplicationError, WorkflowCancelled
+from casty_trio.errors import StepFailedError
 from tests.helpers.event_loops import long_on_asyncio
 from tests.workflows.office import DAY, Approval, DeclinedError, Job, Office, Script, decline, result_of, wait_for_approval
 

@@ -9,7 +9,7 @@ import anyio
 import pytest
 from trio.testing import MockClock
 
-from casty_trio import MemoryStore
+from casty_trio.stores import MemoryStore
 from tests.helpers.event_loops import long_on_asyncio
 from tests.helpers.long_cases import long_after
 from tests.workflows.office import (

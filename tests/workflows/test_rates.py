@@ -13,9 +13,10 @@ import pytest
 from prometheus_client import CollectorRegistry
 from trio.testing import MockClock
 
-from casty_trio import Backoff, ClusteredActorSystem, MemoryStore, Rate, Workflow, step
+from casty_trio import Backoff, ClusteredActorSystem, Rate, Workflow, step
 from casty_trio.errors import SettingsError, UsageError, WorkflowPausedError
 from casty_trio.settings import WorkflowSettings
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import ActorFailures, CrashingSystem, TestSystem, check_workflow
 from tests.workflows.limited import DAY, Calls, Service, busiest_window, start_all, statuses, step_report
 

@@ -9,8 +9,9 @@ from itertools import cycle, pairwise
 import anyio
 import pytest
 
-from casty_trio import ClusteredActorSystem, MemoryStore, Rate
+from casty_trio import ClusteredActorSystem, Rate
 from casty_trio.settings import WorkflowSettings
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import Conditions, Simulation
 from tests.cluster.membership.simulated_clusters import Cluster, cluster, run
 from tests.helpers.long_cases import long_after

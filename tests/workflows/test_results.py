@@ -9,15 +9,8 @@ from typing import Any
 import anyio
 import pytest
 
-from casty_trio import (
-    ClusterClient,
-    ClusteredActorSystem,
-    StepFailedError,
-)
-from casty_trio.errors import (
-    UnknownWorkflowError,
-    WorkflowEndedError,
-)
+from casty_trio import ClusterClient, ClusteredActorSystem
+from casty_trio.errors import StepFailedError, UnknownWorkflowError, WorkflowEndedError
 from tests.helpers.event_loops import long_on_asyncio
 from tests.stores.postgres import new_database
 from tests.workflows.office import (

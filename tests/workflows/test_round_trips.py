@@ -10,7 +10,8 @@ from typing import Any
 import anyio
 import pytest
 
-from casty_trio import ClusteredActorSystem, MemoryStore
+from casty_trio import ClusteredActorSystem
+from casty_trio.stores import MemoryStore
 from tests.workflows.office import Job, Office, Plan, result_of
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]

@@ -7,7 +7,8 @@ from dataclasses import dataclass
 import anyio
 import pytest
 
-from casty_trio import AwaitedWorkflowCancelledError, Entity, Workflow, step
+from casty_trio import Entity, Workflow, step
+from casty_trio.errors import AwaitedWorkflowCancelledError
 from casty_trio.testing import TestSystem
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]

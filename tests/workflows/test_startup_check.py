@@ -2,7 +2,7 @@
 
 import pytest
 
-from casty_trio import UsageError
+from casty_trio.errors import UsageError
 from casty_trio.testing import TestSystem
 from tests.workflows.office import Job, Plan
 

@@ -9,7 +9,8 @@ from contextlib import asynccontextmanager, suppress
 import anyio
 import pytest
 
-from casty_trio import Rate, StepFailedError, Workflow, step
+from casty_trio import Rate, Workflow, step
+from casty_trio.errors import StepFailedError
 from casty_trio.settings import WorkflowSettings
 from casty_trio.testing import TestSystem
 from tests.workflows.limited import DAY, Calls, Service, start_all, statuses, step_report

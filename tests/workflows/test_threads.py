@@ -9,7 +9,8 @@ import anyio
 import anyio.to_thread
 import pytest
 
-from casty_trio import Backoff, StepFailedError, Workflow, current_workflow, step
+from casty_trio import Backoff, Workflow, current_workflow, step
+from casty_trio.errors import StepFailedError
 from casty_trio.testing import TestSystem
 
 pytestmark = pytest.mark.anyio

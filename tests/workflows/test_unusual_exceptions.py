@@ -13,19 +13,10 @@ import anyio.lowlevel
 import anyio.to_thread
 import pytest
 
-from casty_trio import (
-    ApplicationError,
-    ClusteredActorSystem,
-    Entity,
-    MemoryStore,
-    StepAttempt,
-    Workflow,
-    add_middleware,
-    job,
-    resource,
-    step,
-)
+from casty_trio import ApplicationError, ClusteredActorSystem, Entity, Workflow, job, resource, step
 from casty_trio.errors import ActorFailedError, UsageError, WorkflowPausedError
+from casty_trio.stores import MemoryStore
+from casty_trio.workflows import StepAttempt, add_middleware
 
 pytestmark = pytest.mark.extended
 

@@ -8,7 +8,9 @@ from typing import Any
 import anyio
 import pytest
 
-from casty_trio import RetryAfter, StepFailedError, WorkflowInfo
+from casty_trio import RetryAfter
+from casty_trio.errors import StepFailedError
+from casty_trio.workflows import WorkflowInfo
 from tests.helpers.event_loops import long_on_asyncio
 from tests.workflows.office import DeclinedError, Job, Office, Script, wait_for_approval
 

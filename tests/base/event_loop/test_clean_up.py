@@ -16,19 +16,11 @@ import pytest
 from sqlalchemy import NullPool, text
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from casty_trio import (
-    ActorSystem,
-    Behavior,
-    Behaviors,
-    Directive,
-    Lease,
-    MemoryStore,
-    OneForOneStrategy,
-    StepFailedError,
-    Workflow,
-    step,
-)
+from casty_trio import ActorSystem, Behavior, Behaviors, Directive, OneForOneStrategy, Workflow, step
+from casty_trio.errors import StepFailedError
+from casty_trio.leases import Lease
 from casty_trio.settings import ActorSettings, SingletonSettings
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import TestSystem
 from tests.actors.helpers import Ctx
 from tests.durable.engine.tills import Sold, sell, till

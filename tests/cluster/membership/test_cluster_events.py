@@ -7,9 +7,8 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import Behaviors, ClusteredActorSystem, ClusterState, MemberStatus, UsageError
-from casty_trio._base.interfaces.events import MemberExited
-from casty_trio.errors import SettingsError, SystemClosedError
+from casty_trio import Behaviors, ClusteredActorSystem, ClusterState, MemberStatus
+from casty_trio.errors import SettingsError, SystemClosedError, UsageError
 from casty_trio.events import (
     ClusterEvent,
     DeadLetter,
@@ -18,6 +17,7 @@ from casty_trio.events import (
     LinkLost,
     MemberDowned,
     MemberEvent,
+    MemberExited,
     MemberJoined,
     MemberLeft,
     MemberRemoved,

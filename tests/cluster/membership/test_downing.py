@@ -5,21 +5,11 @@ from __future__ import annotations
 import pytest
 import trio
 
-from casty_trio import (
-    Behaviors,
-    ClusteredActorSystem,
-    ClusterState,
-    Decision,
-    DownAll,
-    DowningStrategy,
-    KeepLease,
-    KeepOldest,
-    Lease,
-    NodeDownedError,
-    Situation,
-    StaticQuorum,
-)
+from casty_trio import Behaviors, ClusteredActorSystem, ClusterState
+from casty_trio.cluster import Decision, DownAll, DowningStrategy, KeepLease, KeepOldest, Situation, StaticQuorum
+from casty_trio.errors import NodeDownedError
 from casty_trio.events import MemberRemoved
+from casty_trio.leases import Lease
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Conditions, Simulation
 from tests.cluster.membership.simulated_clusters import cluster, run

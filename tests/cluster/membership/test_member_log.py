@@ -7,7 +7,9 @@ import pytest
 import trio
 from anyio.abc import ByteStream
 
-from casty_trio import Behaviors, ClusteredActorSystem, KeepOldest, NodeDownedError
+from casty_trio import Behaviors, ClusteredActorSystem
+from casty_trio.cluster import KeepOldest
+from casty_trio.errors import NodeDownedError
 from casty_trio.testing import Simulation
 from tests.cluster.membership.simulated_clusters import cluster, run
 from tests.sim.shop import cart

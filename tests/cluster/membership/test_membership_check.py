@@ -7,9 +7,10 @@ import math
 import pytest
 import trio
 
-from casty_trio import NodeDownedError, Settings
+from casty_trio import Settings
 from casty_trio._cluster.membership.membership_check import MembershipCheck
 from casty_trio._cluster.membership.split_brain_strategies import Decision, DowningStrategy, Situation
+from casty_trio.errors import NodeDownedError
 from casty_trio.settings import ClusterSettings, DetectorSettings, LinkSettings
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.cluster.membership.simulated_clusters import Cluster, cluster

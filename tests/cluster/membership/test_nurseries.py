@@ -4,7 +4,8 @@ import re
 
 from trio.lowlevel import current_task
 
-from casty_trio import ClusteredActorSystem, MemoryStore
+from casty_trio import ClusteredActorSystem
+from casty_trio.stores import MemoryStore
 
 
 def tasks_by_nursery() -> list[set[str]]:

@@ -17,14 +17,14 @@ from casty_trio import (
     ClusteredActorSystem,
     ClusterState,
     MemberStatus,
-    MemoryStore,
-    NodeDownedError,
     Register,
     ServiceKey,
     Topic,
     tls,
 )
+from casty_trio.errors import NodeDownedError
 from casty_trio.settings import ClusterSettings
+from casty_trio.stores import MemoryStore
 from tests.wire.transport.authority import Authority
 
 pytestmark = pytest.mark.anyio

@@ -10,23 +10,11 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import (
-    ActorContext,
-    ActorRef,
-    AskError,
-    Behavior,
-    Behaviors,
-    ClusteredActorSystem,
-    DownAll,
-    DowningStrategy,
-    KeepLease,
-    KeepMajority,
-    KeepOldest,
-    MemoryStore,
-    StaticQuorum,
-)
+from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem
 from casty_trio._cluster.membership.member_table import MemberChange
-from casty_trio.errors import StaleOwnerError
+from casty_trio.cluster import DownAll, DowningStrategy, KeepLease, KeepMajority, KeepOldest, StaticQuorum
+from casty_trio.errors import AskError, StaleOwnerError
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import Simulation
 from tests.cluster.membership.simulated_clusters import PORT, Cluster, cluster, run
 from tests.helpers.long_cases import long_after

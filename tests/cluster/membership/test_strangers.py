@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import Behaviors, ClusterClient, ClusteredActorSystem, NodeDownedError
+from casty_trio import Behaviors, ClusterClient, ClusteredActorSystem
+from casty_trio.errors import NodeDownedError
 from casty_trio.testing import Simulation
 from tests.cluster.membership.simulated_clusters import NAME, PORT, cluster, run
 from tests.cluster.remote.nodes import sink

@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import Behaviors, ClusteredActorSystem, NodeDownedError, UsageError
+from casty_trio import Behaviors, ClusteredActorSystem
 from casty_trio._cluster.membership.member_connections import MemberConnections
 from casty_trio._node.runtime.polling import POLL_INTERVAL
 from casty_trio._wire.transport.frames import FrameKind
-from casty_trio.errors import SettingsError, SystemClosedError, WaitTimeoutError
+from casty_trio.errors import NodeDownedError, SettingsError, SystemClosedError, UsageError, WaitTimeoutError
 from casty_trio.testing import Conditions, Simulation, TestProbe
 from tests.cluster.membership.simulated_clusters import PORT, Cluster, cluster, run
 from tests.cluster.sharding.recorded_singleton import Log, Note

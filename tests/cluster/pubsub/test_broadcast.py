@@ -8,34 +8,25 @@ from typing import Any, cast
 import pytest
 import trio
 
-from casty_trio import (
-    ActorContext,
-    ActorFailedError,
-    ActorRef,
-    ActorStoppedError,
-    ActorSystem,
-    AskError,
-    AskTimeoutError,
-    Behavior,
-    Behaviors,
-    BroadcastRef,
-    ClusteredActorSystem,
-    Mailbox,
-    MailboxFullError,
-    OutcomeUnknownError,
-    UnknownActorError,
-    UsageError,
-)
+from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors, BroadcastRef, ClusteredActorSystem, Mailbox
 from casty_trio._base.env import Env
 from casty_trio._base.errors import BroadcastAskTimeoutError, SelfAskError
 from casty_trio._wire.serialization import refs
 from casty_trio.errors import (
+    ActorFailedError,
+    ActorStoppedError,
+    AskError,
+    AskTimeoutError,
     BroadcastAskError,
     DecodeError,
     EncodeError,
+    MailboxFullError,
     NameInUseError,
+    OutcomeUnknownError,
     SettingsError,
+    UnknownActorError,
     UnsupportedTypeError,
+    UsageError,
 )
 from casty_trio.events import DeadLetter
 from casty_trio.testing import Simulation

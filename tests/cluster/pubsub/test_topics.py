@@ -11,26 +11,16 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import (
-    ActorContext,
-    ActorRef,
-    Behavior,
-    Behaviors,
-    ClusteredActorSystem,
-    Delivery,
-    Mailbox,
-    MemoryStore,
-    OneForOneStrategy,
-    Topic,
-    UsageError,
-)
+from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem, Mailbox, OneForOneStrategy, Topic
 from casty_trio._base.errors import ProtocolError
 from casty_trio._cluster.receptionist.registry import path_key
 from casty_trio._wire.transport import messages
 from casty_trio._wire.transport.frames import FrameKind
-from casty_trio.errors import EncodeError, SettingsError, SystemClosedError
+from casty_trio.cluster import Delivery
+from casty_trio.errors import EncodeError, SettingsError, SystemClosedError, UsageError
 from casty_trio.events import DeadLetter
 from casty_trio.settings import LinkSettings
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import Conditions, Simulation
 from tests.actors.helpers import Gated, Get
 from tests.cluster.membership.simulated_clusters import NAME, PORT, Cluster, cluster, run

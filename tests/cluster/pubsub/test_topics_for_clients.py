@@ -9,24 +9,19 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import (
-    ActorContext,
-    ActorRef,
-    Behavior,
-    Behaviors,
-    ClusterClient,
-    ClusteredActorSystem,
-    Mailbox,
-    MailboxFullError,
-    Topic,
-    UnknownActorError,
-    UsageError,
-)
+from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusterClient, ClusteredActorSystem, Mailbox, Topic
 from casty_trio._base.errors import ProtocolError
 from casty_trio._base.interfaces.events import ClusterClientEvent
 from casty_trio._wire.transport import messages as publications
 from casty_trio._wire.transport.frames import FrameKind
-from casty_trio.errors import RequestRefusedError, SettingsError, SystemClosedError
+from casty_trio.errors import (
+    MailboxFullError,
+    RequestRefusedError,
+    SettingsError,
+    SystemClosedError,
+    UnknownActorError,
+    UsageError,
+)
 from casty_trio.events import ClusterClientUnreachable, ClusterClientUp
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.membership.simulated_clusters import NAME, PORT, Cluster, cluster, run

@@ -20,13 +20,12 @@ from casty_trio import (
     Register,
     ServiceKey,
     Subscribe,
-    UsageError,
 )
 from casty_trio._base.errors import ProtocolError
 from casty_trio._cluster.receptionist import registry as buckets, replication
 from casty_trio._cluster.receptionist.registry import FullBucket, RegistryEntry
 from casty_trio._wire.transport.frames import FrameKind
-from casty_trio.errors import UnsupportedTypeError
+from casty_trio.errors import UnsupportedTypeError, UsageError
 from casty_trio.events import DeadLetter
 from casty_trio.testing import Conditions, Simulation
 from tests.cluster.membership.simulated_clusters import Cluster, cluster, run

@@ -12,14 +12,14 @@ import pytest
 import trio
 from anyio.abc import ByteStream
 
-from casty_trio import ClusteredActorSystem, ConnectError, ShardEnvelope
+from casty_trio import ClusteredActorSystem, ShardEnvelope
 from casty_trio._actors.metrics.statistics import AccessStatistics
 from casty_trio._cluster.remote.admission import RateLimiter
 from casty_trio._wire.transport.frames import FrameKind
 from casty_trio._wire.transport.link import open_link
 from casty_trio._wire.transport.messages import CancelFrame, pack
 from casty_trio._wire.transport.session import Offer, Session
-from casty_trio.errors import HandshakeError, OverloadedError, SettingsError
+from casty_trio.errors import ConnectError, HandshakeError, OverloadedError, SettingsError
 from casty_trio.settings import AccessSettings, LinkSettings
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.cluster.remote.bad_peers import dial, linked

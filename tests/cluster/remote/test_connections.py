@@ -9,8 +9,9 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import ActorAddress, ActorRef, AskError, AskTimeoutError, ClusteredActorSystem, OutcomeUnknownError
+from casty_trio import ActorAddress, ActorRef, ClusteredActorSystem
 from casty_trio._base.interfaces.events import NodeGone
+from casty_trio.errors import AskError, AskTimeoutError, OutcomeUnknownError
 from casty_trio.events import DeadLetter, LinkLost
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.cluster.remote.nodes import (

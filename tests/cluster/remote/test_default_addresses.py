@@ -12,10 +12,11 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from casty_trio import ClusterClient, ClusteredActorSystem, MemoryStore, PostgresStore, tls
+from casty_trio import ClusterClient, ClusteredActorSystem, tls
 from casty_trio._base.env import RealEnv
 from casty_trio._base.refs.address import certificate_uri
 from casty_trio.errors import SettingsError
+from casty_trio.stores import MemoryStore, PostgresStore
 from casty_trio.testing import Simulation, simulate
 from tests.wire.transport.authority import Authority
 

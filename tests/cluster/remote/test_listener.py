@@ -13,12 +13,12 @@ import trio
 import trio.testing
 from anyio.abc import ByteStream, Listener
 
-from casty_trio import ActorStoppedError, ClusterClient, ClusteredActorSystem, ShardEnvelope
+from casty_trio import ClusterClient, ClusteredActorSystem, ShardEnvelope
 from casty_trio._base.env import RealEnv
 from casty_trio._wire.transport.frames import FrameKind
 from casty_trio._wire.transport.link import open_link
 from casty_trio._wire.transport.session import Session
-from casty_trio.errors import HandshakeError, SettingsError, SystemClosedError
+from casty_trio.errors import ActorStoppedError, HandshakeError, SettingsError, SystemClosedError
 from casty_trio.settings import ActorSettings, LinkSettings
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.remote.bad_peers import dial

@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import pytest
 
-from casty_trio import (
+from casty_trio._base.errors import ShardCountError
+from casty_trio._wire.transport import messages
+from casty_trio.errors import (
     ActorFailedError,
     ActorStoppedError,
     AskError,
     AskTimeoutError,
+    EncodeError,
     MailboxFullError,
     OutcomeUnknownError,
+    OverloadedError,
+    ReplyNotSentError,
+    RequestRefusedError,
     UnknownActorError,
 )
-from casty_trio._base.errors import ShardCountError
-from casty_trio._wire.transport import messages
-from casty_trio.errors import EncodeError, OverloadedError, ReplyNotSentError, RequestRefusedError
 
 ERRORS: list[type[Exception]] = [
     ActorFailedError,

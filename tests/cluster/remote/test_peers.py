@@ -7,14 +7,14 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import ActorAddress, ActorRef, AskTimeoutError, Behaviors, ShardEnvelope
+from casty_trio import ActorAddress, ActorRef, Behaviors, ShardEnvelope
 from casty_trio._base.errors import LinkFullError
 from casty_trio._cluster.remote import peers
 from casty_trio._cluster.remote.connection import CLIENT_KINDS
 from casty_trio._wire.transport import messages
 from casty_trio._wire.transport.frames import CONTROL_KINDS, RUNNING_KINDS, FrameKind
 from casty_trio._wire.transport.session import Offer
-from casty_trio.errors import MessageTooLargeError
+from casty_trio.errors import AskTimeoutError, MessageTooLargeError
 from casty_trio.events import DeadLetter
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Simulation, simulate

@@ -16,9 +16,9 @@ import anyio
 import pytest
 from anyio.abc import Process
 
-from casty_trio import ActorRef, Behavior, Behaviors, ClusteredActorSystem, OutcomeUnknownError
+from casty_trio import ActorRef, Behavior, Behaviors, ClusteredActorSystem
 from casty_trio._base.event_loop import running_loop
-from casty_trio.errors import NodeGoneError
+from casty_trio.errors import NodeGoneError, OutcomeUnknownError
 from casty_trio.events import DeadLetter, Event, LinkLost
 from tests.cluster.remote.child import LINK
 from tests.cluster.remote.nodes import Messages, Note, watcher

@@ -9,8 +9,8 @@ import pytest
 import trio
 import trio.testing
 
-from casty_trio import ActorAddress, ActorRef, Behaviors, ClusteredActorSystem, Mailbox, UnknownActorError, UsageError
-from casty_trio.errors import DecodeError, EncodeError, MessageTooLargeError, SettingsError
+from casty_trio import ActorAddress, ActorRef, Behaviors, ClusteredActorSystem, Mailbox
+from casty_trio.errors import DecodeError, EncodeError, MessageTooLargeError, SettingsError, UnknownActorError, UsageError
 from casty_trio.events import DeadLetter
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Simulation, simulate

@@ -9,21 +9,18 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import (
+from casty_trio import ActorRef, Behavior, Behaviors, ClusteredActorSystem, Mailbox
+from casty_trio.errors import (
     ActorFailedError,
-    ActorRef,
     ActorStoppedError,
     AskError,
     AskTimeoutError,
-    Behavior,
-    Behaviors,
-    ClusteredActorSystem,
-    Mailbox,
     MailboxFullError,
     OutcomeUnknownError,
+    ReplyDecodeError,
+    RequestRefusedError,
     UnknownActorError,
 )
-from casty_trio.errors import ReplyDecodeError, RequestRefusedError
 from casty_trio.events import DeadLetter
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Conditions, Simulation, simulate

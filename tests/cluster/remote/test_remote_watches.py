@@ -8,17 +8,9 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import (
-    ActorAddress,
-    ActorFailedError,
-    ActorRef,
-    Behaviors,
-    ClusteredActorSystem,
-    OneForOneStrategy,
-    Terminated,
-)
+from casty_trio import ActorAddress, ActorRef, Behaviors, ClusteredActorSystem, OneForOneStrategy, Terminated
 from casty_trio._base.interfaces.events import NodeGone
-from casty_trio.errors import NodeGoneError
+from casty_trio.errors import ActorFailedError, NodeGoneError
 from casty_trio.events import LinkLost
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.cluster.remote.nodes import (

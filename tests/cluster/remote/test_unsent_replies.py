@@ -11,20 +11,17 @@ from typing import Any, Literal
 import pytest
 import trio
 
-from casty_trio import (
+from casty_trio import ActorRef, Behavior, Behaviors, ClusterClient, ClusteredActorSystem, ShardEnvelope
+from casty_trio.errors import (
     ActorFailedError,
-    ActorRef,
     ActorStoppedError,
     AskTimeoutError,
-    Behavior,
-    Behaviors,
     CastyError,
-    ClusterClient,
-    ClusteredActorSystem,
+    EncodeError,
     OutcomeUnknownError,
-    ShardEnvelope,
+    ReplyNotSentError,
+    RequestRefusedError,
 )
-from casty_trio.errors import EncodeError, ReplyNotSentError, RequestRefusedError
 from casty_trio.events import DeadLetter, MessageDropped
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Conditions, Simulation, simulate

@@ -9,7 +9,8 @@ from random import Random
 import pytest
 import trio
 
-from casty_trio import ClusterClient, MemoryStore
+from casty_trio import ClusterClient
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import Conditions, Simulation
 from tests.cluster.membership.chaos import child
 from tests.cluster.membership.chaos.processes import processes

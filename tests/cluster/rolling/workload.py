@@ -11,17 +11,8 @@ from random import Random
 
 import anyio
 
-from casty_trio import (
-    ActorContext,
-    ActorRef,
-    AskError,
-    Behavior,
-    Behaviors,
-    ClusterClient,
-    ClusteredActorSystem,
-    ServiceKey,
-    Topic,
-)
+from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusterClient, ClusteredActorSystem, ServiceKey, Topic
+from casty_trio.errors import AskError
 
 WORK_SECONDS = 0.05
 LATE_SECONDS = 3.0

@@ -6,7 +6,7 @@ import math
 
 import trio
 
-from casty_trio import Lease
+from casty_trio.leases import Lease
 
 HANG_SECONDS = 30.0
 """Duration of a hanging call."""

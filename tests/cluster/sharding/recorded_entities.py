@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, EntityInfo
+from casty_trio import ActorContext, ActorRef, Behavior, Behaviors
+from casty_trio.cluster import EntityInfo
 
 Ctx = ActorContext[Any]
 

@@ -6,9 +6,9 @@ from collections.abc import Iterable, Sequence
 
 import trio
 
-from casty_trio import MemoryStore
 from casty_trio._base.refs.entity import hash_of
 from casty_trio._stores.records import StateClaim, StateCommit, StoredState
+from casty_trio.stores import MemoryStore
 
 
 class FaultyStore(MemoryStore):

@@ -12,26 +12,15 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import (
-    ActorContext,
-    ActorFailedError,
-    ActorRef,
-    Behavior,
-    Behaviors,
-    ClusterClient,
-    ClusteredActorSystem,
-    Mailbox,
-    MailboxFullError,
-    MemoryStore,
-    Settings,
-    UsageError,
-)
+from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusterClient, ClusteredActorSystem, Mailbox, Settings
 from casty_trio._base.errors import SelfAskError
 from casty_trio._base.settings import Overflow
 from casty_trio._cluster.sharding import send_windows
 from casty_trio._cluster.sharding.entities import mailbox as entity_mailbox
 from casty_trio._cluster.sharding.send_windows import FIRST_CREDIT
+from casty_trio.errors import ActorFailedError, MailboxFullError, UsageError
 from casty_trio.settings import LinkSettings, ReceptionistSettings
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.cluster.membership.simulated_clusters import PORT, Cluster, cluster
 from tests.helpers.internals import message_counts

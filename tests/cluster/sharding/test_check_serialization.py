@@ -7,8 +7,9 @@ from typing import Any
 
 import pytest
 
-from casty_trio import ActorFailedError, ActorRef, Behavior, Behaviors, ClusteredActorSystem, MemoryStore, ShardEnvelope
-from casty_trio.errors import EncodeError, MessageTooLargeError, ReplyNotSentError, UnsupportedTypeError
+from casty_trio import ActorRef, Behavior, Behaviors, ClusteredActorSystem, ShardEnvelope
+from casty_trio.errors import ActorFailedError, EncodeError, MessageTooLargeError, ReplyNotSentError, UnsupportedTypeError
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.sharding.nodes import Program
 from tests.helpers.internals import message_counts, node_of

@@ -10,19 +10,9 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import (
-    ActorContext,
-    AllocationStrategy,
-    Behavior,
-    Behaviors,
-    ClusteredActorSystem,
-    ExplicitShards,
-    LeastShards,
-    MemoryStore,
-    RendezvousHash,
-    ShardEnvelope,
-    ShardHost,
-)
+from casty_trio import ActorContext, Behavior, Behaviors, ClusteredActorSystem, ShardEnvelope
+from casty_trio.cluster import AllocationStrategy, ExplicitShards, LeastShards, RendezvousHash, ShardHost
+from casty_trio.stores import MemoryStore
 from tests.cluster.membership.simulated_clusters import Cluster
 from tests.cluster.sharding.several_nodes import IDS, run_cluster
 from tests.helpers.internals import entity_home, shard_homes

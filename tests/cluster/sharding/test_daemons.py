@@ -13,21 +13,11 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import (
-    ActorContext,
-    ActorRef,
-    Behavior,
-    Behaviors,
-    ClusteredActorSystem,
-    DaemonsRef,
-    Settings,
-    ShardEnvelope,
-    UnknownActorError,
-    daemon_id,
-)
+from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem, Settings, ShardEnvelope
 from casty_trio._base.errors import ShardCountError
 from casty_trio._base.refs.entity import MAX_DAEMONS, shard_of
-from casty_trio.errors import SettingsError, UnsupportedTypeError
+from casty_trio.cluster import DaemonsRef, daemon_id
+from casty_trio.errors import SettingsError, UnknownActorError, UnsupportedTypeError
 from casty_trio.settings import EntitySettings
 from casty_trio.testing import Simulation
 from tests.cluster.membership.simulated_clusters import PORT, Cluster, cluster, run

@@ -9,9 +9,10 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import AskTimeoutError, Behaviors, ClusteredActorSystem, ShardEnvelope
+from casty_trio import Behaviors, ClusteredActorSystem, ShardEnvelope
 from casty_trio._base.errors import ShardCountError
 from casty_trio._cluster.sharding.region import Region
+from casty_trio.errors import AskTimeoutError
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.membership.simulated_clusters import Cluster, cluster

@@ -11,22 +11,24 @@ import pytest
 import trio
 
 from casty_trio import (
-    ActorFailedError,
     ActorRef,
     ActorStopped,
-    ActorStoppedError,
-    AskTimeoutError,
     Behavior,
     Behaviors,
     ClusteredActorSystem,
     Directive,
     OneForOneStrategy,
     ShardEnvelope,
+)
+from casty_trio._base.errors import SelfAskError
+from casty_trio.errors import (
+    ActorFailedError,
+    ActorStoppedError,
+    AskTimeoutError,
+    NameInUseError,
     UnknownActorError,
     UsageError,
 )
-from casty_trio._base.errors import SelfAskError
-from casty_trio.errors import NameInUseError
 from casty_trio.events import ActorFailed, Lagged
 from casty_trio.testing import Simulation, simulate
 from tests.actors.helpers import kept_cancellation

@@ -11,24 +11,14 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import (
-    ActorContext,
-    ActorFailedError,
-    ActorRef,
-    AskError,
-    Behavior,
-    Behaviors,
-    ClusteredActorSystem,
-    MemoryStore,
-    Settings,
-    ShardEnvelope,
-    ShardingSettings,
-)
+from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem, Settings, ShardEnvelope
 from casty_trio._base.errors import SelfAskError
 from casty_trio._base.interfaces.events import HandOffFinished
 from casty_trio._base.refs.entity import shard_of
+from casty_trio.errors import ActorFailedError, AskError
 from casty_trio.events import DeadLetter, LinkLost
-from casty_trio.settings import LinkSettings
+from casty_trio.settings import LinkSettings, ShardingSettings
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import Conditions
 from tests.cluster.membership.simulated_clusters import PORT, Cluster
 from tests.cluster.sharding.asking_entities import IDS, SHARDS, SMALL, Note, Received, Work, ids_on, opener, work

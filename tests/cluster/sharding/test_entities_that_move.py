@@ -7,7 +7,8 @@ from collections.abc import Callable
 import pytest
 import trio
 
-from casty_trio import ActorRef, Behaviors, ClusteredActorSystem, EntityInfo, Passivation, ShardEnvelope
+from casty_trio import ActorRef, Behaviors, ClusteredActorSystem, Passivation, ShardEnvelope
+from casty_trio.cluster import EntityInfo
 from casty_trio.testing import Simulation
 from tests.cluster.membership.simulated_clusters import cluster, run
 from tests.cluster.sharding.recorded_entities import Close, Diary, GetInfo, Msg, Record

@@ -9,8 +9,10 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import ActorRef, Behavior, Behaviors, ClusteredActorSystem, EntityInfo, ShardEnvelope, UsageError
+from casty_trio import ActorRef, Behavior, Behaviors, ClusteredActorSystem, ShardEnvelope
 from casty_trio._base.refs.entity import shard_of
+from casty_trio.cluster import EntityInfo
+from casty_trio.errors import UsageError
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.sharding.nodes import Runner
 from tests.cluster.sharding.recorded_entities import Ctx, Diary, GetInfo, Msg

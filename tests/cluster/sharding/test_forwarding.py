@@ -14,22 +14,21 @@ import trio
 from casty_trio import (
     ActorContext,
     ActorRef,
-    AskTimeoutError,
     Behavior,
     Behaviors,
     ClusterClient,
     ClusteredActorSystem,
     Settings,
     ShardEnvelope,
-    ShardingSettings,
     Terminated,
-    UnknownActorError,
 )
 from casty_trio._base.errors import ShardCountError
 from casty_trio._client.refs import ClientEntityRef
 from casty_trio._cluster.sharding.region import RETRY_REJECTED
 from casty_trio._wire.serialization.encoded_message import EncodedMessage
+from casty_trio.errors import AskTimeoutError, UnknownActorError
 from casty_trio.events import DeadLetter
+from casty_trio.settings import ShardingSettings
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.cluster.membership.simulated_clusters import PORT, Cluster, cluster
 from tests.cluster.sharding.ask_load import AskLoad

@@ -11,18 +11,8 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import (
-    ActorContext,
-    ActorFailedError,
-    ActorRef,
-    Behavior,
-    Behaviors,
-    ClusteredActorSystem,
-    Directive,
-    OneForOneStrategy,
-)
-from casty_trio._base.errors import HandlerTimeoutError
-from casty_trio.errors import SettingsError
+from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem, Directive, OneForOneStrategy
+from casty_trio.errors import ActorFailedError, HandlerTimeoutError, SettingsError
 from casty_trio.events import DeadLetter
 from casty_trio.testing import Simulation, simulate
 from tests.sim.shop import make_client, make_node

@@ -8,21 +8,10 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import trio
 
-from casty_trio import (
-    ActorContext,
-    ActorFailedError,
-    ActorRef,
-    ActorSystem,
-    Behavior,
-    Behaviors,
-    ClusteredActorSystem,
-    MemoryStore,
-    ShardEnvelope,
-    Topic,
-    UsageError,
-)
-from casty_trio.errors import RequestRefusedError, SettingsError, UnsupportedTypeError
+from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors, ClusteredActorSystem, ShardEnvelope, Topic
+from casty_trio.errors import ActorFailedError, RequestRefusedError, SettingsError, UnsupportedTypeError, UsageError
 from casty_trio.events import DeadLetter
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.membership.simulated_clusters import PORT, Cluster
 from tests.cluster.sharding.nodes import Runner

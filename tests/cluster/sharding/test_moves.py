@@ -9,24 +9,15 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import (
-    AllocationStrategy,
-    Behavior,
-    Behaviors,
-    ClusteredActorSystem,
-    ExplicitShards,
-    MailboxFullError,
-    RendezvousHash,
-    Settings,
-    ShardEnvelope,
-    ShardHost,
-    ShardingSettings,
-)
+from casty_trio import Behavior, Behaviors, ClusteredActorSystem, Settings, ShardEnvelope
 from casty_trio._base.interfaces.events import HandOffAdvanced, HandOffFinished, HandOffStarted, TakeOverAdvanced
 from casty_trio._base.refs.entity import shard_of
 from casty_trio._cluster.sharding.messages import RegionReport
 from casty_trio._cluster.sharding.region_assignments import RegionAssignments
+from casty_trio.cluster import AllocationStrategy, ExplicitShards, RendezvousHash, ShardHost
+from casty_trio.errors import MailboxFullError
 from casty_trio.events import DeadLetter, ShardHomeChanged
+from casty_trio.settings import ShardingSettings
 from tests.cluster.membership.simulated_clusters import PORT, Cluster
 from tests.cluster.sharding.nodes import make_coordinator, make_member
 from tests.cluster.sharding.several_nodes import IDS, Log, collect_events, recorded_carts, run_cluster, wait_shards_balanced

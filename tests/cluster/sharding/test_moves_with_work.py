@@ -13,20 +13,12 @@ from typing import Any, Literal
 import pytest
 import trio
 
-from casty_trio import (
-    ActorContext,
-    ActorRef,
-    Behavior,
-    Behaviors,
-    ClusteredActorSystem,
-    Mailbox,
-    MemoryStore,
-    Settings,
-    ShardingSettings,
-)
+from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem, Mailbox, Settings
 from casty_trio._base.interfaces.events import HandOffFinished
 from casty_trio._base.refs.entity import shard_of
 from casty_trio._base.settings import Overflow
+from casty_trio.settings import ShardingSettings
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.cluster.membership.simulated_clusters import PORT, Cluster
 from tests.cluster.sharding.several_nodes import collect_events, run_cluster

@@ -15,18 +15,16 @@ import trio
 from casty_trio import (
     ActorContext,
     ActorRef,
-    AskError,
-    AskTimeoutError,
     Behavior,
     Behaviors,
     ClusteredActorSystem,
-    MemoryStore,
     Passivation,
     Settings,
     ShardEnvelope,
-    ShardingSettings,
 )
-from casty_trio.settings import ActorSettings
+from casty_trio.errors import AskError, AskTimeoutError
+from casty_trio.settings import ActorSettings, ShardingSettings
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.membership.simulated_clusters import Cluster
 from tests.cluster.sharding.several_nodes import run_cluster

@@ -13,7 +13,6 @@ from hypothesis import given, strategies as st
 from casty_trio import (
     ActorRef,
     ActorSystem,
-    AskError,
     Behavior,
     Behaviors,
     ClusteredActorSystem,
@@ -21,10 +20,9 @@ from casty_trio import (
     Passivation,
     Settings,
     ShardEnvelope,
-    UsageError,
 )
 from casty_trio._base.errors import SelfAskError
-from casty_trio.errors import AskTimeoutError
+from casty_trio.errors import AskError, AskTimeoutError, UsageError
 from casty_trio.events import DeadLetter, Lagged
 from casty_trio.settings import EntitySettings
 from casty_trio.testing import Simulation, simulate

@@ -6,9 +6,9 @@ import math
 
 from hypothesis import given, strategies as st
 
-from casty_trio import ShardingSettings
 from casty_trio._cluster.sharding.coordinator import FORGET_FACTOR, LEAVING_PAUSE, RebalanceThrottle
 from casty_trio._cluster.sharding.move_timeouts import MAX_STAY
+from casty_trio.settings import ShardingSettings
 
 
 def delay_of_next_move(throttle: RebalanceThrottle, now: float) -> float:

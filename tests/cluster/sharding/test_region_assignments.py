@@ -7,7 +7,6 @@ from typing import Any
 import msgspec
 import pytest
 
-from casty_trio import RendezvousHash, ShardHost
 from casty_trio._base.errors import ProtocolError
 from casty_trio._cluster.sharding import messages
 from casty_trio._cluster.sharding.coordinator import ShardCoordinator, StrategyFailed
@@ -36,6 +35,7 @@ from casty_trio._cluster.sharding.region_assignments import (
     StartShard,
 )
 from casty_trio._wire.transport.messages import pack, unpack
+from casty_trio.cluster import RendezvousHash, ShardHost
 from tests.cluster.sharding.nodes import make_coordinator, make_member
 
 TERM = (1, 1)

@@ -10,27 +10,16 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import (
-    ActorContext,
-    ActorRef,
-    AskError,
-    Behavior,
-    Behaviors,
-    ClusteredActorSystem,
-    ExplicitShards,
-    LeastShards,
-    RendezvousHash,
-    Settings,
-    ShardHost,
-    ShardingSettings,
-)
+from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem, Settings
 from casty_trio._actors.behaviors.allocation import is_deterministic
 from casty_trio._base.interfaces.events import HandOffFinished, HandOffStarted
 from casty_trio._base.refs.entity import shard_of
 from casty_trio._cluster.sharding.coordinator import ShardCoordinator
 from casty_trio._cluster.sharding.messages import AssignmentsAck, RegionReport
+from casty_trio.cluster import ExplicitShards, LeastShards, RendezvousHash, ShardHost
+from casty_trio.errors import AskError
 from casty_trio.events import DeadLetter
-from casty_trio.settings import ActorSettings
+from casty_trio.settings import ActorSettings, ShardingSettings
 from tests.cluster.membership.simulated_clusters import Cluster
 from tests.cluster.sharding.asking_entities import IDS, SHARDS, SMALL, Note, Received, Work, ids_on, opener, work
 from tests.cluster.sharding.nodes import make_coordinator, make_member

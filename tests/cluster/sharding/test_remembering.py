@@ -13,20 +13,17 @@ import trio.testing
 from casty_trio import (
     ActorContext,
     ActorRef,
-    ActorStoppedError,
     Behavior,
     Behaviors,
     ClusteredActorSystem,
-    MailboxFullError,
     Passivation,
     Settings,
     ShardEnvelope,
-    ShardingSettings,
 )
 from casty_trio._base.refs.entity import shard_of
 from casty_trio._stores.records import StateClaim, StateCommit, StoredState
-from casty_trio.errors import SettingsError, UsageError
-from casty_trio.settings import EntitySettings
+from casty_trio.errors import ActorStoppedError, MailboxFullError, SettingsError, UsageError
+from casty_trio.settings import EntitySettings, ShardingSettings
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.membership.simulated_clusters import cluster, run as run_cluster
 from tests.cluster.sharding.recorded_entities import Diary, GetActorNumber, Msg, Record

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import ExplicitShards
+from casty_trio.cluster import ExplicitShards
 from casty_trio.settings import EntitySettings
 from casty_trio.testing import Simulation
 from tests.cluster.membership.simulated_clusters import PORT, run

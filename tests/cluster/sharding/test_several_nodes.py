@@ -5,9 +5,10 @@ from __future__ import annotations
 import pytest
 import trio
 
-from casty_trio import ActorStoppedError, Behaviors, ClusteredActorSystem, ShardEnvelope, UnknownActorError
+from casty_trio import Behaviors, ClusteredActorSystem, ShardEnvelope
 from casty_trio._base.errors import ShardCountError
 from casty_trio._base.refs.entity import shard_of
+from casty_trio.errors import ActorStoppedError, UnknownActorError
 from tests.cluster.membership.simulated_clusters import Cluster
 from tests.cluster.sharding.several_nodes import IDS, Log, recorded_carts, run_cluster, wait_shards_balanced
 from tests.helpers.internals import entity_home, region_state, shard_homes

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 
 import pytest
 
-from casty_trio import RendezvousHash, ShardHost
+from casty_trio.cluster import RendezvousHash, ShardHost
 from tests.cluster.sharding.shard_model import LEAVING, Cluster
 
 SEEDS = [*range(10), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(10, 40))]

@@ -8,9 +8,9 @@ from functools import partial
 import pytest
 import trio
 
-from casty_trio import ActorContext, Behavior, Behaviors, MailboxFullError, NodeDownedError, Settings, UsageError
+from casty_trio import ActorContext, Behavior, Behaviors, Settings
 from casty_trio._cluster.membership.service import ClusterService
-from casty_trio.errors import AskTimeoutError, UnsupportedTypeError
+from casty_trio.errors import AskTimeoutError, MailboxFullError, NodeDownedError, UnsupportedTypeError, UsageError
 from casty_trio.settings import SingletonSettings
 from casty_trio.testing import Conditions, Simulation
 from tests.cluster.membership.simulated_clusters import PORT, cluster, run

@@ -9,9 +9,9 @@ import pytest
 import trio
 
 from casty_trio import ActorContext, Behavior, Behaviors, OneForOneStrategy, Settings
-from casty_trio._base.interfaces.lease import LeaseEvent, LeaseFailed
+from casty_trio._base.interfaces.lease import LeaseEvent
 from casty_trio.errors import SettingsError
-from casty_trio.events import LeaseAcquired, LeaseLost
+from casty_trio.events import LeaseAcquired, LeaseFailed, LeaseLost
 from casty_trio.settings import ActorSettings, SingletonSettings
 from casty_trio.testing import Simulation
 from tests.cluster.membership.simulated_clusters import cluster, run

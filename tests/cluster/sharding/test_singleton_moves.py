@@ -11,18 +11,18 @@ import trio
 from casty_trio import (
     ActorContext,
     ActorRef,
-    AskTimeoutError,
     Behavior,
     Behaviors,
     ClusteredActorSystem,
-    Lease,
     Mailbox,
     OneForOneStrategy,
     Settings,
 )
 from casty_trio._base.errors import SelfAskError
 from casty_trio._cluster.singletons.service import SingletonService
+from casty_trio.errors import AskTimeoutError
 from casty_trio.events import DeadLetter
+from casty_trio.leases import Lease
 from casty_trio.settings import LinkSettings, SingletonSettings
 from casty_trio.testing import Conditions, Simulation
 from tests.cluster.membership.simulated_clusters import cluster, run

@@ -9,13 +9,8 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import ActorContext, Behavior, Behaviors, Mailbox, ShardEnvelope, UsageError
-from casty_trio.errors import (
-    NameInUseError,
-    SettingsError,
-    SystemClosedError,
-    UnsupportedTypeError,
-)
+from casty_trio import ActorContext, Behavior, Behaviors, Mailbox, ShardEnvelope
+from casty_trio.errors import NameInUseError, SettingsError, SystemClosedError, UnsupportedTypeError, UsageError
 from casty_trio.events import ActorStarted, DeadLetter, Event
 from casty_trio.testing import Simulation, simulate
 from tests.helpers.internals import message_counts

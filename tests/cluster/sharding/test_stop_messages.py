@@ -9,18 +9,9 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import (
-    ActorContext,
-    ActorRef,
-    ActorStoppedError,
-    AskError,
-    Behavior,
-    Behaviors,
-    ClusteredActorSystem,
-    ShardEnvelope,
-)
+from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem, ShardEnvelope
 from casty_trio._base.interfaces.events import HandOffStarted
-from casty_trio.errors import ActorFailedError
+from casty_trio.errors import ActorFailedError, ActorStoppedError, AskError
 from tests.cluster.membership.simulated_clusters import Cluster
 from tests.cluster.sharding.several_nodes import collect_events, run_cluster
 from tests.cluster.sharding.stores import FaultyStore

@@ -13,16 +13,16 @@ from casty_trio import (
     ActorContext,
     ActorRef,
     ActorStopped,
-    AskError,
     Behavior,
     Behaviors,
     ClusteredActorSystem,
     MemberStatus,
     Settings,
-    ShardingSettings,
 )
 from casty_trio._base.interfaces.events import HandOffFinished, HandOffStarted
+from casty_trio.errors import AskError
 from casty_trio.events import ActorFailed, DeadLetter
+from casty_trio.settings import ShardingSettings
 from tests.cluster.membership.simulated_clusters import Cluster
 from tests.cluster.sharding.several_nodes import collect_events, run_cluster
 from tests.helpers.internals import entity_home, runtime_of

@@ -20,8 +20,8 @@ from casty_trio import (
     ShardEnvelope,
     Subscribe,
     Topic,
-    UsageError,
 )
+from casty_trio.errors import UsageError
 from casty_trio.events import DeadLetter
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.membership.simulated_clusters import cluster

@@ -10,15 +10,8 @@ from functools import partial
 import pytest
 import trio
 
-from casty_trio import (
-    ActorContext,
-    ActorFailedError,
-    ActorRef,
-    Behavior,
-    Behaviors,
-    MailboxReceiveChannel,
-    Passivation,
-)
+from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, MailboxReceiveChannel, Passivation
+from casty_trio.errors import ActorFailedError
 from casty_trio.stores import MemoryStore
 from casty_trio.testing import Simulation, simulate
 from tests.sim.shop import PORT, make_node

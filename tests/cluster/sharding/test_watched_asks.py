@@ -10,14 +10,8 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import (
-    ActorRef,
-    ActorStoppedError,
-    Behaviors,
-    ClusterClient,
-    ClusteredActorSystem,
-    ShardEnvelope,
-)
+from casty_trio import ActorRef, Behaviors, ClusterClient, ClusteredActorSystem, ShardEnvelope
+from casty_trio.errors import ActorStoppedError
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.membership.simulated_clusters import cluster
 from tests.cluster.sharding.nodes import Runner

@@ -12,19 +12,18 @@ import pytest
 import trio
 
 from casty_trio import (
-    ActorFailedError,
     ActorRef,
-    ActorStoppedError,
     Behavior,
     Behaviors,
     ClusterClient,
     ClusteredActorSystem,
-    MemoryStore,
     Passivation,
     ShardEnvelope,
     Terminated,
 )
 from casty_trio._cluster.remote.client_gateway import ABSENT_FOR
+from casty_trio.errors import ActorFailedError, ActorStoppedError
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.membership.simulated_clusters import NAME, PORT, Cluster, cluster
 from tests.cluster.sharding.nodes import Runner

@@ -8,8 +8,9 @@ from typing import Literal, TypeAlias
 
 import anyio
 
-from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, MemoryStore
+from casty_trio import ActorContext, ActorRef, Behavior, Behaviors
 from casty_trio._stores.records import StateClaim, StateCommit, StoredEvent, StoredMessage, StoredState
+from casty_trio.stores import MemoryStore
 
 __all__ = ["Balance", "Command", "Deposit", "Fail", "FaultyStore", "account", "account_entity", "deposit"]
 

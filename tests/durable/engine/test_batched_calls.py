@@ -8,11 +8,12 @@ import anyio
 import pytest
 from trio.testing import MockClock
 
-from casty_trio import ActorSystem, MemoryStore
+from casty_trio import ActorSystem
 from casty_trio._base.refs.entity import ShardClaim
 from casty_trio._durable.engine.remembered_entity_store import DurableEntityStore
 from casty_trio._durable.engine.service import PersistenceService
 from casty_trio._durable.engine.store_calls import BatchedCalls
+from casty_trio.stores import MemoryStore
 from tests.helpers.internals import runtime_of
 
 pytestmark = pytest.mark.anyio

@@ -11,23 +11,16 @@ import anyio
 import pytest
 import trio
 
-from casty_trio import (
-    ActorSystem,
-    Behavior,
-    Behaviors,
-    ClusteredActorSystem,
-    Env,
-    MemoryStore,
-    OutcomeUnknownError,
-    PersistedEvent,
-)
+from casty_trio import ActorSystem, Behavior, Behaviors, ClusteredActorSystem, Env, PersistedEvent
 from casty_trio._durable.engine import expiry as reply_and_row_cleanup
 from casty_trio._node.monitoring.problem_detection import find_problems
 from casty_trio._stores.records import StateClaim, StateCommit, StoredMessage
 from casty_trio._stores.state_store import MAX_ATTEMPTS
 from casty_trio._stores.system_records import PROJECTIONS
 from casty_trio._wire.serialization.stored.state_codec import encode
+from casty_trio.errors import OutcomeUnknownError
 from casty_trio.settings import EntitySettings
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import Simulation, simulate
 from tests.durable.engine.accounts import FaultyStore
 from tests.durable.engine.notes import Do, Notes, ask, with_events, with_state

@@ -14,21 +14,11 @@ import anyio
 import pytest
 from trio.testing import MockClock
 
-from casty_trio import (
-    ActorContext,
-    ActorFailedError,
-    ActorRef,
-    ActorSystem,
-    Behavior,
-    Behaviors,
-    Mailbox,
-    MemoryStore,
-    OneForOneStrategy,
-    OutcomeUnknownError,
-)
+from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors, Mailbox, OneForOneStrategy
 from casty_trio._base.interfaces.events import StateRecovered
-from casty_trio.errors import RequestRefusedError, StoreUnavailableError
+from casty_trio.errors import ActorFailedError, OutcomeUnknownError, RequestRefusedError, StoreUnavailableError
 from casty_trio.events import StoreAvailable, StoreUnavailable
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import TestProbe, wait_all_tasks_blocked
 from tests.durable.engine.accounts import Balance, Command, Deposit, Fail, FaultyStore, account, deposit
 

@@ -9,7 +9,8 @@ import anyio
 import pytest
 from trio.testing import MockClock
 
-from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors, Directive, MemoryStore, OneForOneStrategy
+from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors, Directive, OneForOneStrategy
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.durable.engine.accounts import FaultyStore
 

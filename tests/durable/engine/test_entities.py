@@ -13,23 +13,20 @@ import pytest
 
 from casty_trio import (
     ActorContext,
-    ActorFailedError,
     ActorRef,
     AllForOneStrategy,
-    AskError,
     Behavior,
     Behaviors,
     ClusteredActorSystem,
-    MemoryStore,
     OneForOneStrategy,
-    OutcomeUnknownError,
     Passivation,
     SupervisionStrategy,
-    UnknownActorError,
-    daemon_id,
 )
 from casty_trio._actors.refs import instance_of
 from casty_trio._stores.records import StateClaim
+from casty_trio.cluster import daemon_id
+from casty_trio.errors import ActorFailedError, AskError, OutcomeUnknownError, UnknownActorError
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.membership.simulated_clusters import cluster
 from tests.durable.engine.accounts import Balance, Command, Deposit, FaultyStore, account, account_entity, deposit

@@ -17,10 +17,11 @@ import anyio
 import pytest
 from trio.testing import MockClock
 
-from casty_trio import ActorSystem, Behaviors, ClusteredActorSystem, MemoryStore, SqliteStore
+from casty_trio import ActorSystem, Behaviors, ClusteredActorSystem
 from casty_trio._cli.node.event_loops import LOOPS, run_on
 from casty_trio._stores.database_thread import DatabaseConnection
 from casty_trio.settings import EntitySettings
+from casty_trio.stores import MemoryStore, SqliteStore
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.durable.engine.accounts import FaultyStore, account, deposit
 from tests.durable.engine.notes import Do, ask, with_events, with_state

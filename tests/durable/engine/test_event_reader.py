@@ -10,11 +10,12 @@ import pytest
 from msgspec.structs import replace
 from trio.testing import MockClock
 
-from casty_trio import ActorContext, ActorSystem, Behavior, Behaviors, MemoryStore, PersistedEvent, UsageError
+from casty_trio import ActorContext, ActorSystem, Behavior, Behaviors, PersistedEvent
 from casty_trio._stores.records import StoredEvent
 from casty_trio._wire.serialization.stored.state_codec import encode
 from casty_trio._wire.serialization.types import type_names
-from casty_trio.errors import DecodeError, SettingsError
+from casty_trio.errors import DecodeError, SettingsError, UsageError
+from casty_trio.stores import MemoryStore
 from tests.durable.engine.accounts import FaultyStore
 from tests.helpers.store_reports import store_report
 

@@ -8,22 +8,12 @@ from typing import Any
 
 import pytest
 
-from casty_trio import (
-    ActorContext,
-    ActorFailedError,
-    ActorRef,
-    ActorSystem,
-    Behavior,
-    Behaviors,
-    MemoryStore,
-    OneForOneStrategy,
-    OutcomeUnknownError,
-    SnapshotEvery,
-    message,
-)
+from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors, OneForOneStrategy, SnapshotEvery, message
 from casty_trio._base.interfaces.events import StateRecovered
 from casty_trio._stores.records import StoredEvent
 from casty_trio._wire.serialization.types import type_names
+from casty_trio.errors import ActorFailedError, OutcomeUnknownError
+from casty_trio.stores import MemoryStore
 
 pytestmark = pytest.mark.anyio
 

@@ -15,16 +15,16 @@ import casty_trio
 from casty_trio import (
     ActorAddress,
     ActorContext,
-    ActorFailedError,
     ActorRef,
     ActorSystem,
     Behavior,
     Behaviors,
     ClusterClient,
     ClusteredActorSystem,
-    MemoryStore,
     OneForOneStrategy,
 )
+from casty_trio.errors import ActorFailedError
+from casty_trio.stores import MemoryStore
 
 pytestmark = pytest.mark.anyio
 

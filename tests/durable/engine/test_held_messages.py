@@ -15,11 +15,11 @@ from casty_trio import (
     Behaviors,
     ClusteredActorSystem,
     Find,
-    MemoryStore,
     OneForOneStrategy,
     ServiceKey,
     ShardEnvelope,
 )
+from casty_trio.stores import MemoryStore
 
 pytestmark = [pytest.mark.anyio, pytest.mark.extended]
 

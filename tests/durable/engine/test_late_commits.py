@@ -8,12 +8,13 @@ import anyio
 import pytest
 from trio.testing import MockClock
 
-from casty_trio import ActorSystem, MemoryStore
+from casty_trio import ActorSystem
 from casty_trio._base.refs.entity import ShardClaim
 from casty_trio._durable.engine.remembered_entity_store import DurableEntityStore
 from casty_trio._durable.shared_data.storage import StoredRows
 from casty_trio._stores.records import StateCommit
 from casty_trio.errors import StaleOwnerError
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.durable.engine.store_calls import store_calls
 from tests.helpers.internals import runtime_of

@@ -10,17 +10,10 @@ from typing import Any, Final, TypeAlias, cast
 import pytest
 import trio
 
-from casty_trio import (
-    ActorContext,
-    ActorRef,
-    Behavior,
-    Behaviors,
-    ClusteredActorSystem,
-    MemoryStore,
-    OutcomeUnknownError,
-    PersistedEvent,
-)
+from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem, PersistedEvent
 from casty_trio._stores.records import StateCommit
+from casty_trio.errors import OutcomeUnknownError
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import SimulatedEnv, Simulation, simulate
 from tests.helpers.internals import entity_home, region_state, shard_homes
 

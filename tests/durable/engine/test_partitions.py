@@ -10,10 +10,11 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import ActorRef, Behaviors, ClusterClient, ClusteredActorSystem, Entity, MemoryStore
+from casty_trio import ActorRef, Behaviors, ClusterClient, ClusteredActorSystem, Entity
 from casty_trio._cluster.membership.member_table import MemberChange
 from casty_trio._stores.records import StateCommit
 from casty_trio.errors import NotJoinedError
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.membership.simulated_clusters import NAME, PORT, Cluster, cluster
 from tests.helpers.internals import entity_home

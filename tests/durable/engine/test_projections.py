@@ -9,19 +9,9 @@ import anyio
 import pytest
 from trio.testing import MockClock
 
-from casty_trio import (
-    ActorSystem,
-    Backoff,
-    Behaviors,
-    ClusteredActorSystem,
-    MemoryStore,
-    OneForOneStrategy,
-    PersistedEvent,
-    UnknownActorError,
-    UsageError,
-)
-from casty_trio._actors.behaviors.projection import ProjectionStatus
-from casty_trio.errors import SettingsError
+from casty_trio import ActorSystem, Backoff, Behaviors, ClusteredActorSystem, OneForOneStrategy, PersistedEvent
+from casty_trio.errors import SettingsError, UnknownActorError, UsageError
+from casty_trio.stores import MemoryStore, ProjectionStatus
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.membership.simulated_clusters import cluster
 from tests.durable.engine.accounts import FaultyStore

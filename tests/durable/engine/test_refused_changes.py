@@ -9,12 +9,13 @@ import anyio
 import pytest
 from trio.testing import MockClock
 
-from casty_trio import ActorContext, ActorFailedError, ActorRef, ActorSystem, Behavior, Behaviors, MemoryStore
+from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors
 from casty_trio._actors.mailbox.items import MESSAGES_WAITING
 from casty_trio._base.refs.entity import ShardClaim
 from casty_trio._durable.engine.remembered_entity_store import DurableEntityStore
 from casty_trio._stores.records import StateClaim, StateCommit, StoredEvent, StoredMessage, StoredState
-from casty_trio.errors import StoreUnavailableError
+from casty_trio.errors import ActorFailedError, StoreUnavailableError
+from casty_trio.stores import MemoryStore
 from tests.durable.engine.accounts import Balance, Command, account, deposit
 from tests.durable.engine.store_calls import store_calls
 from tests.helpers.internals import runtime_of

@@ -14,17 +14,13 @@ import pytest
 from casty_trio import (
     ActorContext,
     ActorRef,
-    ActorStoppedError,
     ActorSystem,
     Behavior,
     Behaviors,
     ClusterClient,
     ClusteredActorSystem,
-    MemoryStore,
-    OutcomeUnknownError,
     Settings,
     ShardEnvelope,
-    UnknownActorError,
 )
 from casty_trio._actors.local_refs import LocalRef
 from casty_trio._actors.refs import ReplySlot
@@ -32,8 +28,9 @@ from casty_trio._cluster.sharding import routing
 from casty_trio._durable.engine import expiry as reply_and_row_cleanup
 from casty_trio._stores.records import StateCommit
 from casty_trio._wire.serialization.stored.state_codec import encode
-from casty_trio.errors import ReplyNotSentError
+from casty_trio.errors import ActorStoppedError, OutcomeUnknownError, ReplyNotSentError, UnknownActorError
 from casty_trio.settings import ClientSettings
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.cluster.membership.simulated_clusters import cluster
 from tests.durable.engine.accounts import Balance, Command, account, account_entity, deposit

@@ -8,11 +8,12 @@ import anyio
 import pytest
 from trio.testing import MockClock
 
-from casty_trio import ActorSystem, Behaviors, MemoryStore, UsageError
+from casty_trio import ActorSystem, Behaviors
 from casty_trio._base.interfaces.events import StateRecovered
 from casty_trio._durable.engine.events import retention as retention
 from casty_trio._stores.system_records import PROJECTIONS
-from casty_trio.errors import SettingsError
+from casty_trio.errors import SettingsError, UsageError
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.membership.simulated_clusters import cluster
 from tests.durable.engine.tills import Sales, Sold, sell, till, till_entity

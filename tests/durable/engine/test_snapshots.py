@@ -9,10 +9,11 @@ from typing import Any, Literal, Optional, TypedDict, Union
 
 import pytest
 
-from casty_trio import ActorRef, ActorSystem, Behavior, Behaviors, MemoryStore, SnapshotEvery, message
+from casty_trio import ActorRef, ActorSystem, Behavior, Behaviors, SnapshotEvery, message
 from casty_trio._base.interfaces.events import StateRecovered
 from casty_trio._stores.records import StateCommit, StoredEvent
 from casty_trio._wire.serialization.codec import Codec
+from casty_trio.stores import MemoryStore
 
 pytestmark = pytest.mark.anyio
 

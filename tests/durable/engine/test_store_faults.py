@@ -19,32 +19,17 @@ import psycopg
 import pytest
 from trio.testing import MockClock
 
-from casty_trio import (
-    ActorFailedError,
-    ActorRef,
-    ActorSystem,
-    AskTimeoutError,
-    Behavior,
-    Behaviors,
-    ClusteredActorSystem,
-    Mailbox,
-    MemoryStore,
-    OneForOneStrategy,
-    OutcomeUnknownError,
-    PostgresStore,
-    Settings,
-    SqliteStore,
-)
+from casty_trio import ActorRef, ActorSystem, Behavior, Behaviors, ClusteredActorSystem, Mailbox, OneForOneStrategy, Settings
 from casty_trio._actors.mailbox.items import MESSAGES_WAITING
 from casty_trio._base.errors import StoreLoginError
 from casty_trio._stores.age import FIRST_STEP
 from casty_trio._stores.database_thread import DatabaseConnection
 from casty_trio._stores.records import StateClaim, StateCommit, StoredState
 from casty_trio._stores.sqlite import store as sqlite_store
-from casty_trio._stores.state_store import StateStore
-from casty_trio.errors import StoreUnavailableError
+from casty_trio.errors import ActorFailedError, AskTimeoutError, OutcomeUnknownError, StoreUnavailableError
 from casty_trio.events import StoreUnavailable
 from casty_trio.settings import ShutdownSettings
+from casty_trio.stores import MemoryStore, PostgresStore, SqliteStore, StateStore
 from casty_trio.testing import Simulation, simulate, wait_all_tasks_blocked
 from tests.actors.helpers import Panic
 from tests.durable.engine.accounts import Balance, FaultyStore, account, account_entity, deposit

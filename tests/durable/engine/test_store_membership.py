@@ -9,8 +9,11 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import ActorRef, Behavior, Behaviors, ClusteredActorSystem, KeepMajority, MemoryStore, NodeDownedError
+from casty_trio import ActorRef, Behavior, Behaviors, ClusteredActorSystem
 from casty_trio._cluster.membership.member_table import MemberChange, MemberRow, MemberTable
+from casty_trio.cluster import KeepMajority
+from casty_trio.errors import NodeDownedError
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.membership.simulated_clusters import NAME, PORT, Cluster, cluster
 from tests.durable.engine.accounts import account_entity, deposit

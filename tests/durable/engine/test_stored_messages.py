@@ -21,11 +21,9 @@ from casty_trio import (
     ClusteredActorSystem,
     Directive,
     Env,
-    MemoryStore,
     OneForOneStrategy,
     Passivation,
     ShardEnvelope,
-    UsageError,
 )
 from casty_trio._durable.engine import inbox, stored_message_delivery as message_and_outbox_delivery
 from casty_trio._durable.engine.transactions import transaction
@@ -33,7 +31,8 @@ from casty_trio._node.monitoring.stored_values import plain_value
 from casty_trio._stores.records import DueMessage, FailedMessage, StateClaim, StateCommit, StoredMessage
 from casty_trio._wire.serialization.stored.state_codec import encode
 from casty_trio._wire.serialization.types import type_names
-from casty_trio.errors import DecodeError
+from casty_trio.errors import DecodeError, UsageError
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import Simulation, simulate
 from tests.actors.helpers import Panic
 

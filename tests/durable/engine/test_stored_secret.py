@@ -10,10 +10,11 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import Behaviors, ClusterClient, ClusteredActorSystem, MemoryStore
+from casty_trio import Behaviors, ClusterClient, ClusteredActorSystem
 from casty_trio._cluster.membership.member_table import MemberTable
 from casty_trio._stores.member_directory import rotate_secret
 from casty_trio.errors import ConnectError, HandshakeError, SettingsError
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import Simulation, simulate
 from tests.durable.engine.accounts import account_entity, deposit
 from tests.helpers.internals import access_statistics

@@ -7,9 +7,10 @@ from typing import Any
 
 import pytest
 
-from casty_trio import ActorContext, ActorFailedError, ActorRef, ActorSystem, Behavior, Behaviors, MemoryStore
-from casty_trio._base.interfaces.events import StateRecoveryFailed
-from casty_trio.errors import SettingsError
+from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors
+from casty_trio.errors import ActorFailedError, SettingsError
+from casty_trio.events import StateRecoveryFailed
+from casty_trio.stores import MemoryStore
 
 pytestmark = pytest.mark.anyio
 

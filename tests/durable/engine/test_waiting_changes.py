@@ -9,19 +9,11 @@ import anyio
 import pytest
 from trio.testing import MockClock
 
-from casty_trio import (
-    ActorContext,
-    ActorFailedError,
-    ActorRef,
-    ActorSystem,
-    Behavior,
-    Behaviors,
-    Directive,
-    MemoryStore,
-    OneForOneStrategy,
-)
+from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors, Directive, OneForOneStrategy
 from casty_trio._durable.engine.deduplicating_handler import MAX_CHANGES
 from casty_trio._stores.records import StateClaim, StateCommit, StoredState
+from casty_trio.errors import ActorFailedError
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.durable.engine.accounts import Balance, Command, Fail, FaultyStore, account, deposit
 

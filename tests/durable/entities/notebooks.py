@@ -9,9 +9,9 @@ from typing import Any, Generic, TypeAlias, TypeVar
 
 import anyio
 
-from casty_trio import ApplicationError, ClusteredActorSystem, Entity, MemoryStore
+from casty_trio import ApplicationError, ClusteredActorSystem, Entity
 from casty_trio._node.monitoring.stored_values import plain_value
-from casty_trio._stores.state_store import StateStore
+from casty_trio.stores import MemoryStore, StateStore
 from casty_trio.testing import TestSystem
 
 N = TypeVar("N", bound=ClusteredActorSystem)

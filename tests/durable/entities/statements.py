@@ -8,8 +8,9 @@ from typing import TypeVar
 
 import anyio
 
-from casty_trio import Entity, MemoryStore, Passivation
+from casty_trio import Entity, Passivation
 from casty_trio._stores.records import StoredHistory
+from casty_trio.stores import MemoryStore
 
 T = TypeVar("T")
 

@@ -7,7 +7,7 @@ from itertools import pairwise
 import anyio
 import pytest
 
-from casty_trio import MemoryStore
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import TestSystem
 from tests.durable.entities.notebooks import Desk, Notebook, open_desk
 

@@ -10,7 +10,8 @@ from typing import Any
 import anyio
 import pytest
 
-from casty_trio import ActorFailedError, Entity
+from casty_trio import Entity
+from casty_trio.errors import ActorFailedError
 from casty_trio.testing import TestSystem
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock"), pytest.mark.extended]

@@ -18,17 +18,9 @@ import msgspec
 import pydantic
 import pytest
 
-from casty_trio import (
-    ActorContext,
-    ActorFailedError,
-    ActorRef,
-    ApplicationError,
-    Behaviors,
-    Entity,
-    MemoryStore,
-    Passivation,
-)
-from casty_trio.errors import InvalidCallError
+from casty_trio import ActorContext, ActorRef, ApplicationError, Behaviors, Entity, Passivation
+from casty_trio.errors import ActorFailedError, InvalidCallError
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import TestSystem
 from tests.durable.entities.notebooks import Notebook, Page, open_desk
 from tests.helpers.event_loops import only_on_trio

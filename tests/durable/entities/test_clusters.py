@@ -11,19 +11,11 @@ import anyio
 import msgspec
 import pytest
 
-from casty_trio import (
-    ActorContext,
-    ActorFailedError,
-    Behavior,
-    Behaviors,
-    ClusterClient,
-    ClusteredActorSystem,
-    Entity,
-    MemoryStore,
-)
+from casty_trio import ActorContext, Behavior, Behaviors, ClusterClient, ClusteredActorSystem, Entity
 from casty_trio._durable.entities.messages import Call, Raised, Refused
-from casty_trio.errors import InvalidCallError, PoisonMessageError, UnknownActorError
+from casty_trio.errors import ActorFailedError, InvalidCallError, PoisonMessageError, UnknownActorError
 from casty_trio.settings import Settings
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import Simulation, TestSystem
 from tests.cluster.membership.simulated_clusters import NAME, PORT, Cluster, cluster, run
 from tests.durable.entities.notebooks import Desk, Notebook, Page, PageFullError, Script, open_desk

@@ -7,7 +7,8 @@ from dataclasses import dataclass, field
 import anyio
 import pytest
 
-from casty_trio import ActorFailedError, Entity, message
+from casty_trio import Entity, message
+from casty_trio.errors import ActorFailedError
 from casty_trio.testing import TestSystem
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]

@@ -13,8 +13,10 @@ import msgspec
 import pydantic
 import pytest
 
-from casty_trio import ActorContext, ApplicationError, Behavior, Behaviors, CastyError, Entity, MemoryStore, job
+from casty_trio import ActorContext, ApplicationError, Behavior, Behaviors, Entity, job
 from casty_trio._durable.entities.application_errors import ErrorCodec
+from casty_trio.errors import CastyError
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import TestSystem
 from tests.wire.serialization.stored import state_codec
 

@@ -17,21 +17,11 @@ import anyio
 import msgspec
 import pytest
 
-from casty_trio import (
-    ApplicationError,
-    ClusterClient,
-    ClusteredActorSystem,
-    Entity,
-    MemoryStore,
-    PostgresStore,
-    SqliteStore,
-    message,
-)
+from casty_trio import ApplicationError, ClusterClient, ClusteredActorSystem, Entity, message
 from casty_trio._durable.entities.find import FindQuery
 from casty_trio._stores.records import StateClaim, StateCommit
 from casty_trio._stores.sqlite.store import Database
 from casty_trio._stores.state_index import StatePage, StateQuery
-from casty_trio._stores.state_store import StateStore
 from casty_trio.errors import (
     AskTimeoutError,
     DecodeError,
@@ -40,6 +30,7 @@ from casty_trio.errors import (
     SettingsError,
     UsageError,
 )
+from casty_trio.stores import MemoryStore, PostgresStore, SqliteStore, StateStore
 from casty_trio.testing import TestSystem
 from tests.stores.postgres import new_database
 

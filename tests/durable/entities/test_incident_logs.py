@@ -11,7 +11,9 @@ from typing import Any, TypeVar
 import anyio
 import pytest
 
-from casty_trio import ActorFailedError, AskTimeoutError, Entity, MemoryStore
+from casty_trio import Entity
+from casty_trio.errors import ActorFailedError, AskTimeoutError
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import Simulation
 from tests.cluster.membership.simulated_clusters import cluster, run
 from tests.durable.entities.notebooks import Page, PageFullError

@@ -12,7 +12,8 @@ import msgspec
 import pydantic
 import pytest
 
-from casty_trio import ApplicationError, Entity, MemoryStore
+from casty_trio import ApplicationError, Entity
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import TestSystem
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock"), pytest.mark.extended]

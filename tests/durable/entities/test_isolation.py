@@ -10,8 +10,9 @@ from typing import Any
 import anyio
 import pytest
 
-from casty_trio import ActorFailedError, ApplicationError, Entity
+from casty_trio import ApplicationError, Entity
 from casty_trio._base.event_loop.clean_up import CLEAN_UP_TIME
+from casty_trio.errors import ActorFailedError
 from casty_trio.testing import TestSystem
 from tests.durable.entities.notebooks import TIME_LIMIT, Notebook, open_desk
 from tests.helpers.event_loops import only_on_asyncio

@@ -12,8 +12,8 @@ import anyio
 import pydantic
 import pytest
 
-from casty_trio import ActorFailedError, Behaviors, ClusteredActorSystem, Entity
-from casty_trio.errors import InvalidCallError, SettingsError, UnknownActorError, UsageError
+from casty_trio import Behaviors, ClusteredActorSystem, Entity
+from casty_trio.errors import ActorFailedError, InvalidCallError, SettingsError, UnknownActorError, UsageError
 from casty_trio.testing import TestSystem
 from tests.durable.engine.accounts import account_entity
 from tests.durable.entities.notebooks import Notebook, Page, Written, open_desk

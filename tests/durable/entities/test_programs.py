@@ -23,7 +23,9 @@ import pytest
 from hypothesis import Phase, settings, strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule, run_state_machine_as_test
 
-from casty_trio import ActorFailedError, ApplicationError, Entity, MemoryStore, Passivation, resource
+from casty_trio import ApplicationError, Entity, Passivation, resource
+from casty_trio.errors import ActorFailedError
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import TestSystem, virtual_time
 
 pytestmark = pytest.mark.extended

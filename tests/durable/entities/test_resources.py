@@ -9,8 +9,8 @@ from typing import Any
 import anyio
 import pytest
 
-from casty_trio import ActorFailedError, Entity, Passivation, resource
-from casty_trio.errors import UsageError
+from casty_trio import Entity, Passivation, resource
+from casty_trio.errors import ActorFailedError, UsageError
 from casty_trio.testing import TestSystem
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]

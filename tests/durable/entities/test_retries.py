@@ -10,7 +10,8 @@ from typing import Any, TypeAlias
 import anyio
 import pytest
 
-from casty_trio import ActorFailedError, ApplicationError, Entity
+from casty_trio import ApplicationError, Entity
+from casty_trio.errors import ActorFailedError
 from casty_trio.testing import TestSystem
 from tests.helpers.event_loops import only_on_asyncio
 

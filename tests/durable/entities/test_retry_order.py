@@ -10,8 +10,8 @@ from typing import Any
 import anyio
 import pytest
 
-from casty_trio import ActorFailedError, ApplicationError, Behaviors, Entity, Workflow, job, step
-from casty_trio.errors import UnknownWorkflowError, UsageError, WorkflowInboxFullError
+from casty_trio import ApplicationError, Behaviors, Entity, Workflow, job, step
+from casty_trio.errors import ActorFailedError, UnknownWorkflowError, UsageError, WorkflowInboxFullError
 from casty_trio.testing import TestSystem
 
 pytestmark = [pytest.mark.anyio, pytest.mark.extended]

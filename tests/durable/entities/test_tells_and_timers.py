@@ -9,8 +9,9 @@ from datetime import UTC, datetime, timedelta, timezone
 import anyio
 import pytest
 
-from casty_trio import Behaviors, MemoryStore, PersistedEvent
+from casty_trio import Behaviors, PersistedEvent
 from casty_trio.events import DeadLetter
+from casty_trio.stores import MemoryStore
 from tests.actors.supervised_actors import collect_events
 from tests.durable.entities.notebooks import Notebook, PageFullError, Written, open_desk
 

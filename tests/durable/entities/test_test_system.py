@@ -15,8 +15,9 @@ import pytest
 from fastapi import FastAPI, Request
 from trio.testing import MockClock
 
-from casty_trio import ApplicationError, ClusteredActorSystem, Entity, MemoryStore, SqliteStore, resource
+from casty_trio import ApplicationError, ClusteredActorSystem, Entity, resource
 from casty_trio.errors import SettingsError, UnknownActorError
+from casty_trio.stores import MemoryStore, SqliteStore
 from casty_trio.testing import ActorFailures, LivelockError, Simulation, TestSystem, _system as system_module, simulate
 
 pytestmark = pytest.mark.anyio

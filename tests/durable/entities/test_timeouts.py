@@ -10,18 +10,10 @@ from typing import Any, TypeVar
 import anyio
 import pytest
 
-from casty_trio import (
-    ActorRef,
-    AskTimeoutError,
-    Behavior,
-    Behaviors,
-    ClusterClient,
-    ClusteredActorSystem,
-    Entity,
-    MemoryStore,
-    resource,
-)
+from casty_trio import ActorRef, Behavior, Behaviors, ClusterClient, ClusteredActorSystem, Entity, resource
+from casty_trio.errors import AskTimeoutError
 from casty_trio.settings import AccessSettings, ReceptionistSettings, Settings
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import Simulation
 from tests.cluster.membership.simulated_clusters import NAME, PORT, Cluster, cluster, run
 from tests.durable.entities.notebooks import Notebook, Script

@@ -9,9 +9,10 @@ from typing import Any
 import anyio
 import pytest
 
-from casty_trio import ClusteredActorSystem, Entity, MemoryStore, Workflow
+from casty_trio import ClusteredActorSystem, Entity, Workflow
 from casty_trio._stores.records import StateCommit
 from casty_trio._stores.runs.records import ExchangeResult, RunCommit
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import Simulation, simulate
 
 pytestmark = pytest.mark.extended

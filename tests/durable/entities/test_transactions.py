@@ -10,19 +10,10 @@ from typing import Any
 import anyio
 import pytest
 
-from casty_trio import (
-    ActorFailedError,
-    ActorRef,
-    AskError,
-    AskTimeoutError,
-    Behaviors,
-    ClusteredActorSystem,
-    MemoryStore,
-    PostgresStore,
-)
-from casty_trio._base.errors import HandlerTimeoutError
-from casty_trio.errors import CircularAskError
+from casty_trio import ActorRef, Behaviors, ClusteredActorSystem
+from casty_trio.errors import ActorFailedError, AskError, AskTimeoutError, CircularAskError, HandlerTimeoutError
 from casty_trio.events import DeadLetter
+from casty_trio.stores import MemoryStore, PostgresStore
 from casty_trio.testing import TestProbe, TestSystem, wait_all_tasks_blocked
 from tests.actors.supervised_actors import collect_events
 from tests.durable.engine.accounts import FaultyStore

@@ -7,8 +7,9 @@ from typing import Any
 
 import pytest
 
-from casty_trio import ActorContext, ActorRef, Behaviors, Entity, MemoryStore, message
+from casty_trio import ActorContext, ActorRef, Behaviors, Entity, message
 from casty_trio.errors import CastyError
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import TestSystem
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]

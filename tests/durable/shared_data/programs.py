@@ -6,7 +6,9 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any
 
-from casty_trio import ActorRef, ClusterClient, ClusteredActorSystem, MemoryStore, SharedData
+from casty_trio import ActorRef, ClusterClient, ClusteredActorSystem
+from casty_trio.cluster import SharedData
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import Simulation
 from tests.cluster.membership.simulated_clusters import NAME as CLUSTER, PORT, Cluster, cluster, run
 

@@ -9,13 +9,13 @@ import anyio.to_thread
 import pytest
 import trio
 
-from casty_trio import ActorRef, Behaviors, ClusterClient, OutcomeUnknownError
+from casty_trio import ActorRef, Behaviors, ClusterClient
 from casty_trio._base.errors import NotSupportedOnClientError, ProtocolError
 from casty_trio._base.interfaces.shared_data import Delta, ValueChange
 from casty_trio._wire.serialization.refs import pack_singleton
 from casty_trio._wire.serialization.stored.state_codec import StateCodec
 from casty_trio._wire.transport import messages
-from casty_trio.errors import NotConnectedError, NotEnoughNodesError, RequestRefusedError, SettingsError
+from casty_trio.errors import NotConnectedError, NotEnoughNodesError, OutcomeUnknownError, RequestRefusedError, SettingsError
 from casty_trio.events import Disconnected
 from casty_trio.settings import AccessSettings
 from tests.client.node_in_thread import NodeInThread

@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import ClusterClient, UsageError
+from casty_trio import ClusterClient
 from casty_trio._base.interfaces.shared_data import SharedData, SharedValue, ValueChange, ValueName
 from casty_trio._durable.shared_data import kind_conflicts, storage
 from casty_trio._durable.shared_data.journal import Shape
-from casty_trio.errors import RequestRefusedError
+from casty_trio.errors import RequestRefusedError, UsageError
 from tests.cluster.membership.simulated_clusters import NAME, PORT, Cluster
 from tests.durable.shared_data.programs import Unknown, on_one_node, on_three_nodes, with_client, with_clusters
 from tests.helpers.internals import services_of

@@ -9,7 +9,8 @@ import pytest
 import trio
 import trio.lowlevel
 
-from casty_trio import ClusteredActorSystem, MemoryStore
+from casty_trio import ClusteredActorSystem
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.membership.simulated_clusters import cluster
 from tests.stores.standby import stop_replication

@@ -12,11 +12,11 @@ from typing import Any, TypedDict
 import pytest
 import trio
 
-from casty_trio import ActorRef, Behaviors, ClusteredActorSystem, UsageError
+from casty_trio import ActorRef, Behaviors, ClusteredActorSystem
 from casty_trio._base.interfaces.shared_data import Level, SharedData, SharedSet, SharedValue, ValueName
 from casty_trio._durable.shared_data import crdt_replica, quorums, replication, service
 from casty_trio._durable.shared_data.views import ItemReader
-from casty_trio.errors import EncodeError, NotEnoughNodesError, SettingsError, SystemClosedError
+from casty_trio.errors import EncodeError, NotEnoughNodesError, SettingsError, SystemClosedError, UsageError
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Conditions, Simulation
 from tests.cluster.membership.simulated_clusters import NAME, PORT, Cluster, cluster, run

@@ -10,10 +10,11 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import ActorRef, Behaviors, MemoryStore
+from casty_trio import ActorRef, Behaviors
 from casty_trio._durable.shared_data import storage
 from casty_trio._stores.records import StateClaim, StateCommit, StoredState
 from casty_trio.errors import NotEnoughNodesError
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import Simulation
 from tests.cluster.membership.simulated_clusters import Cluster, cluster, run
 from tests.durable.shared_data.programs import THREE, with_clusters

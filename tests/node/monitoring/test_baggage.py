@@ -13,19 +13,10 @@ from opentelemetry.context import Context
 from opentelemetry.sdk.trace import Span, SpanProcessor
 from opentelemetry.sdk.trace.sampling import ALWAYS_OFF, ALWAYS_ON, Sampler
 
-from casty_trio import (
-    ActorContext,
-    ActorSystem,
-    Behaviors,
-    ClusterClient,
-    ClusteredActorSystem,
-    Entity,
-    MemoryStore,
-    Workflow,
-    step,
-)
+from casty_trio import ActorContext, ActorSystem, Behaviors, ClusterClient, ClusteredActorSystem, Entity, Workflow, step
 from casty_trio._actors.tracing.baggage import MAX_ENTRIES, with_baggage
 from casty_trio.settings import Settings
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import TestSystem
 from tests.node.monitoring.traces import Traces
 

@@ -13,9 +13,10 @@ import anyio
 import msgspec
 import pytest
 
-from casty_trio import ActorContext, ActorFailedError, AskError, Behavior, Behaviors, MemoryStore
+from casty_trio import ActorContext, Behavior, Behaviors
 from casty_trio._stores.records import StateSummary, StoredState
-from casty_trio.errors import RequestRefusedError, SettingsError, SystemClosedError
+from casty_trio.errors import ActorFailedError, AskError, RequestRefusedError, SettingsError, SystemClosedError
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import TestSystem
 from tests.durable.entities.notebooks import Desk, Notebook, PageFullError, Written, open_desk
 

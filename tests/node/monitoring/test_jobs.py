@@ -11,13 +11,14 @@ import anyio
 import pytest
 from prometheus_client import CollectorRegistry
 
-from casty_trio import Backoff, Every, MemoryStore, Queue, Workflow, step
+from casty_trio import Backoff, Every, Queue, Workflow, step
 from casty_trio._cli.cluster.top import Overview, overview_lines
 from casty_trio._cli.entity_details import entity_lines
 from casty_trio._node.monitoring.metrics.reports import QueueReport
 from casty_trio._node.monitoring.problem_detection import STANDSTILL_AFTER, Problem, find_problems
 from casty_trio._stores.state_index import StatePage, StateQuery
 from casty_trio.errors import RequestRefusedError, SettingsError
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import TestSystem
 from tests.node.monitoring.jobs import Nightly, Scan
 from tests.web.dashboard.program import HOSTILE_IDS

@@ -10,21 +10,13 @@ from typing import Any
 import anyio
 import pytest
 
-from casty_trio import (
-    ActorContext,
-    ActorFailedError,
-    ActorSystem,
-    AskTimeoutError,
-    Behavior,
-    Behaviors,
-    ClusterClient,
-    Mailbox,
-    MemoryStore,
-    NodeReport,
-)
+from casty_trio import ActorContext, ActorSystem, Behavior, Behaviors, ClusterClient, Mailbox
 from casty_trio._node.monitoring.metrics.reports import Histogram, MethodReport
 from casty_trio._stores.records import StateClaim, StateCommit, StoredState
+from casty_trio.cluster import NodeReport
+from casty_trio.errors import ActorFailedError, AskTimeoutError
 from casty_trio.settings import ActorSettings
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import Simulation, TestSystem
 from tests.cluster.membership.simulated_clusters import NAME, PORT, cluster, run
 from tests.durable.entities.notebooks import Desk, Notebook, PageFullError, Script

@@ -16,7 +16,7 @@ import msgspec
 import pytest
 from pydantic import BaseModel, Secret, SecretBytes, SecretStr
 
-from casty_trio import ActorFailedError, ApplicationError, ClusteredActorSystem, Entity, Workflow, step, web
+from casty_trio import ApplicationError, ClusteredActorSystem, Entity, Workflow, step, web
 from casty_trio._cli.commands import main
 from casty_trio._durable.entities.messages import Call, Raised, Returned
 from casty_trio._node.monitoring.actor_activity import message_text
@@ -26,6 +26,7 @@ from casty_trio._wire.serialization.codec import Codec
 from casty_trio._wire.serialization.json_values import from_json, to_json
 from casty_trio._wire.serialization.stored.state_codec import StateCodec, encode
 from casty_trio._wire.serialization.types.type_names import message
+from casty_trio.errors import ActorFailedError
 from casty_trio.testing import TestSystem
 from tests.node.monitoring.traces import Traces
 

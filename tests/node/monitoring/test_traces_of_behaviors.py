@@ -16,7 +16,6 @@ from opentelemetry.trace import NonRecordingSpan, SpanContext, StatusCode, Trace
 
 from casty_trio import (
     ActorContext,
-    ActorFailedError,
     ActorRef,
     ActorSystem,
     Behavior,
@@ -28,7 +27,7 @@ from casty_trio import (
 )
 from casty_trio._base.refs.traced_message import TraceContext, TracedMessage
 from casty_trio._wire.serialization.codec import Codec
-from casty_trio.errors import DecodeError, SettingsError
+from casty_trio.errors import ActorFailedError, DecodeError, SettingsError
 from casty_trio.events import DeadLetter
 from casty_trio.settings import Settings, TraceSettings
 from casty_trio.testing import Simulation, TestSystem

@@ -18,9 +18,11 @@ from opentelemetry.instrumentation.psycopg import PsycopgInstrumentor
 from opentelemetry.sdk.trace.sampling import ALWAYS_OFF, ParentBased
 from opentelemetry.trace import SpanKind, StatusCode
 
-from casty_trio import ActorFailedError, ApplicationError, ClusterClient, ClusteredActorSystem, MemoryStore
+from casty_trio import ApplicationError, ClusterClient, ClusteredActorSystem
 from casty_trio._stores.state_index import StatePage, StateQuery
+from casty_trio.errors import ActorFailedError
 from casty_trio.settings import Settings, TraceSettings
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import Simulation, TestSystem
 from tests.cluster.membership.simulated_clusters import NAME, PORT, cluster, run
 from tests.node.monitoring.traces import Hook, Till, Traces

@@ -9,10 +9,11 @@ import anyio
 import pytest
 from pydantic import SecretStr
 
-from casty_trio import MemoryStore, Queue, Workflow, job
+from casty_trio import Queue, Workflow, job
 from casty_trio._cli.entity_details import entity_lines
 from casty_trio._node.monitoring import stored_workflows
 from casty_trio.errors import RequestRefusedError, SettingsError
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import TestSystem
 from tests.node.monitoring.test_workflows import browser
 

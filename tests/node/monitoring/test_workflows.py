@@ -15,13 +15,14 @@ from opentelemetry.sdk.trace.sampling import ALWAYS_OFF, ParentBased
 from opentelemetry.trace import StatusCode
 from prometheus_client import CollectorRegistry
 
-from casty_trio import ApplicationError, Backoff, Entity, MemoryStore, Workflow, step, web
-from casty_trio._base.interfaces.workflow_handle import WorkflowStatus
+from casty_trio import ApplicationError, Backoff, Entity, Workflow, step, web
 from casty_trio._cli.entity_details import entity_lines
 from casty_trio._node.monitoring.inspector_results import WorkflowDetail
 from casty_trio._node.monitoring.problem_detection import find_problems
 from casty_trio.errors import RequestRefusedError, StoreUnavailableError, WorkflowPausedError
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import TestSystem
+from casty_trio.workflows import WorkflowStatus
 from tests.node.monitoring.traces import Till, Traces
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock"), pytest.mark.extended]

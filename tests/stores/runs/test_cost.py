@@ -9,9 +9,9 @@ from typing import LiteralString
 import pytest
 import trio
 
-from casty_trio import MemoryStore, PostgresStore
 from casty_trio._stores.runs.records import QueueLimits, RunCommand, RunQuery, Take, WorkerRow
 from casty_trio._stores.sql_store import SqlStore
+from casty_trio.stores import MemoryStore, PostgresStore
 from tests.stores.postgres import new_database, query
 from tests.stores.runs.rows import commit, empty_store, end, shared_database, start
 

@@ -13,12 +13,12 @@ import psycopg
 import pytest
 from msgspec.structs import replace
 
-from casty_trio import PostgresStore
 from casty_trio._stores.postgres import store as postgres_store
 from casty_trio._stores.runs.contract import RunStore
 from casty_trio._stores.runs.outbox import stored_command
 from casty_trio._stores.runs.records import QueueLimits, RunCommand, RunCommit, RunRow, WorkerRow
 from casty_trio._stores.sql_store import SqlStore
+from casty_trio.stores import PostgresStore
 from tests.stores.runs.rows import TAKE, add_member, commit, connected, empty_store, end, shared_database, start
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow]

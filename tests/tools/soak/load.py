@@ -9,7 +9,8 @@ from typing import Any, Final
 
 import trio
 
-from casty_trio import ApplicationError, AwaitedWorkflowCancelledError, ClusterClient
+from casty_trio import ApplicationError, ClusterClient
+from casty_trio.errors import AwaitedWorkflowCancelledError
 from casty_trio.sql import Outbox
 from tests.helpers.run_results import describe_failure
 from tests.tools.soak import node

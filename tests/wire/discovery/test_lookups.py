@@ -7,12 +7,12 @@ import pytest
 import sniffio
 import trio
 
-from casty_trio import ClusterClient, ConnectError, Settings, discovery
+from casty_trio import ClusterClient, Settings, discovery
 from casty_trio._base.env import RealEnv
 from casty_trio._base.errors import DiscoveryError
 from casty_trio._wire.discovery.lookups import parse_address
 from casty_trio._wire.discovery.text_form import from_text
-from casty_trio.errors import SettingsError
+from casty_trio.errors import ConnectError, SettingsError
 from casty_trio.settings import ClientSettings
 from casty_trio.testing import Simulation, simulate
 from tests.sim.shop import NAME, PORT, GetAll, Host, carts_of, entity_request, make_node, open_shop

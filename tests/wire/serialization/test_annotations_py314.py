@@ -11,10 +11,11 @@ import msgspec
 import pydantic
 import pytest
 
-from casty_trio import ActorRef, ActorSystem, Behavior, Behaviors, MemoryStore
+from casty_trio import ActorRef, ActorSystem, Behavior, Behaviors
 from casty_trio._wire.serialization.codec import Codec
 from casty_trio._wire.serialization.types.message_types import factory_message_types, handler_message_types
 from casty_trio.errors import UnsupportedTypeError
+from casty_trio.stores import MemoryStore
 from tests.wire.serialization.generated_messages import round_trip
 from tests.wire.serialization.stored import reloaded
 

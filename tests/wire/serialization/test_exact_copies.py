@@ -17,9 +17,10 @@ import cattrs
 import pydantic
 import pytest
 
-from casty_trio import ActorContext, ActorFailedError, ActorRef, ActorSystem, Behavior, Behaviors, MemoryStore
+from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors
 from casty_trio._wire.serialization.value_checks import check_copy
-from casty_trio.errors import EncodeError
+from casty_trio.errors import ActorFailedError, EncodeError
+from casty_trio.stores import MemoryStore
 from tests.wire.serialization.generated_messages import FakeRef
 from tests.wire.serialization.stored import reloaded
 

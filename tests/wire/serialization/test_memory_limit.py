@@ -14,7 +14,6 @@ import trio
 
 from casty_trio import (
     ActorContext,
-    ActorFailedError,
     ActorRef,
     Behavior,
     Behaviors,
@@ -22,13 +21,20 @@ from casty_trio import (
     ClusteredActorSystem,
     Entity,
     Mailbox,
-    MemoryStore,
     Topic,
 )
 from casty_trio._wire.serialization.codec import Codec
 from casty_trio._wire.serialization.memory_limit import MIN_CONTAINER, MemoryLimit
-from casty_trio.errors import DecodeError, InvalidCallError, MessageTooLargeError, ReplyDecodeError, RequestRefusedError
+from casty_trio.errors import (
+    ActorFailedError,
+    DecodeError,
+    InvalidCallError,
+    MessageTooLargeError,
+    ReplyDecodeError,
+    RequestRefusedError,
+)
 from casty_trio.settings import LinkSettings
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import Simulation, simulate
 from tests.helpers.internals import message_counts
 

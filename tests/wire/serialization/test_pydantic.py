@@ -21,10 +21,11 @@ from hypothesis import given, strategies as st
 from pydantic import BaseModel, Field, PrivateAttr, RootModel, Secret, SecretBytes, SecretStr
 from pydantic.alias_generators import to_camel
 
-from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, MemoryStore, message
+from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, message
 from casty_trio._wire.serialization.codec import Codec
 from casty_trio._wire.serialization.types.type_names import wire_name
 from casty_trio.errors import DecodeError, EncodeError, UnsupportedTypeError
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import Simulation, simulate
 from tests.sim.shop import make_client, make_node
 from tests.wire.serialization.generated_messages import FakeRef, read_ref, round_trip, write_ref

@@ -11,9 +11,9 @@ import cattrs
 import pydantic
 import pytest
 
-from casty_trio import CastyError, Entity, Workflow, step
+from casty_trio import Entity, Workflow, step
 from casty_trio._wire.serialization.codec import Codec
-from casty_trio.errors import EncodeError, UnsupportedTypeError
+from casty_trio.errors import CastyError, EncodeError, UnsupportedTypeError
 from casty_trio.testing import TestSystem
 from tests.wire.serialization.generated_messages import write_ref
 from tests.wire.serialization.stored import reloaded

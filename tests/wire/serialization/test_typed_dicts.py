@@ -11,10 +11,11 @@ import pydantic
 import pytest
 import typing_extensions
 
-from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors, MemoryStore
+from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors
 from casty_trio._wire.serialization.codec import Codec
 from casty_trio._wire.serialization.types.type_names import wire_name
 from casty_trio.errors import DecodeError, EncodeError
+from casty_trio.stores import MemoryStore
 from tests.wire.serialization.generated_messages import read_ref, round_trip, write_ref
 from tests.wire.serialization.stored import reloaded, state_codec
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from trio.testing import MockClock
 
-from casty_trio import ApplicationError, Entity, FoundWorkflows, Queue, Workflow, step
+from casty_trio import ApplicationError, Entity, Queue, Workflow, step
 from casty_trio.errors import (
     AwaitedWorkflowCancelledError,
     InvalidCallError,
@@ -18,6 +18,7 @@ from casty_trio.errors import (
     WorkflowPausedError,
 )
 from casty_trio.testing import ActorFailures, TestSystem
+from casty_trio.workflows import FoundWorkflows
 
 pytestmark = [pytest.mark.anyio, pytest.mark.extended]
 

@@ -12,9 +12,10 @@ from typing import Any
 import anyio
 import pytest
 
-from casty_trio import ClusteredActorSystem, MemoryStore, Queue, Rate, RetryAfter, Workflow, job, step
+from casty_trio import ClusteredActorSystem, Queue, Rate, RetryAfter, Workflow, job, step
 from casty_trio.errors import StepFailedError
 from casty_trio.settings import WorkflowSettings
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import Simulation
 from casty_trio.testing._worker_control import poll_store
 from tests.cluster.membership.simulated_clusters import run

@@ -14,8 +14,9 @@ from functools import partial
 from pathlib import Path
 from typing import NoReturn
 
-from casty_trio import ApplicationError, Backoff, StepAttempt, Workflow, current_workflow, job, step
+from casty_trio import ApplicationError, Backoff, Workflow, current_workflow, job, step
 from casty_trio.errors import NonRetryableError, RetryAfter
+from casty_trio.workflows import StepAttempt
 
 SOON = Backoff(0.01, 0.01)
 

@@ -12,9 +12,10 @@ from typing import Any
 import anyio
 import pytest
 
-from casty_trio import ClusteredActorSystem, add_middleware, job
+from casty_trio import ClusteredActorSystem, job
 from casty_trio.errors import AwaitedWorkflowCancelledError, StepFailedError
 from casty_trio.settings import WorkflowSettings
+from casty_trio.workflows import add_middleware
 from tests.helpers.real_processes import is_running, until
 from tests.workflows.processes import risky
 

@@ -9,7 +9,8 @@ import anyio
 import pytest
 from trio.testing import MockClock
 
-from casty_trio import ClusterClient, ClusteredActorSystem, Entity, MemoryStore, Queue, Workflow
+from casty_trio import ClusterClient, ClusteredActorSystem, Entity, Queue, Workflow
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import CrashingSystem, Simulation, TestSystem, check_workflow, simulate
 from tests.helpers.event_loops import long_on_asyncio
 from tests.workflows.queues.workshop import Finish, Records, Workshop, open_workshop, task_class

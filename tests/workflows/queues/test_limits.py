@@ -10,8 +10,9 @@ import anyio
 import pytest
 from trio.testing import MockClock
 
-from casty_trio import Entity, MemoryStore, Queue, Workflow
+from casty_trio import Entity, Queue, Workflow
 from casty_trio.errors import InvalidCallError, SettingsError, UnknownQueueError, UsageError
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import TestSystem
 from tests.helpers.event_loops import long_on_asyncio
 from tests.workflows.queues.workshop import Finish, Records, Task, Workshop, open_workshop, settle, task_class

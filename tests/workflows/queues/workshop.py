@@ -10,10 +10,11 @@ from typing import Unpack, cast
 
 import anyio
 
-from casty_trio import ApplicationError, MemoryStore, Queue, Workflow, WorkflowHandle, step
+from casty_trio import ApplicationError, Queue, Workflow, WorkflowHandle, step
 from casty_trio._base.interfaces.workflow_handle import StartKeywords
-from casty_trio._workflows.queue_options import QueueInfo
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import TestSystem
+from casty_trio.workflows import QueueInfo
 
 
 @dataclass(frozen=True)

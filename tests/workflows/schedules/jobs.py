@@ -6,7 +6,8 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-from casty_trio import Cron, Every, MemoryStore, Workflow, step
+from casty_trio import Cron, Every, Workflow, step
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import TestSystem
 
 MINUTE, HOUR, DAY = timedelta(minutes=1), timedelta(hours=1), timedelta(days=1)

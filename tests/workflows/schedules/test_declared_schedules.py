@@ -7,9 +7,10 @@ from datetime import timedelta
 import anyio
 import pytest
 
-from casty_trio import ClusteredActorSystem, Cron, Every, MemoryStore, Workflow
+from casty_trio import ClusteredActorSystem, Cron, Every, Workflow
 from casty_trio._workflows.schedules.declarations import ROLLBACK_DELAY, Declarations, NodeRule
 from casty_trio.errors import DeclaredScheduleError, InvalidCallError, SettingsError
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import ScenarioSystem, Simulation, TestSystem, check_workflow
 from tests.cluster.membership.simulated_clusters import Cluster, cluster, run
 from tests.workflows.schedules.jobs import DAY, HOUR, MINUTE, Digest, Report, Runs, go_to, node_after, release

@@ -6,8 +6,9 @@ from datetime import UTC, datetime, timedelta
 import anyio
 import pytest
 
-from casty_trio import ApplicationError, Cron, Entity, Every, MemoryStore, Workflow
+from casty_trio import ApplicationError, Cron, Entity, Every, Workflow
 from casty_trio.errors import SettingsError
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import TestSystem
 from tests.workflows.schedules.jobs import DAY, HOUR, MINUTE, Digest, Report, Runs, go_to, node_after, release
 

@@ -8,10 +8,10 @@ from typing import Any
 import anyio
 import pytest
 
-from casty_trio import ApplicationError, ClusterClient, ClusteredActorSystem, Cron, Entity, Every, MemoryStore
+from casty_trio import ApplicationError, ClusterClient, ClusteredActorSystem, Cron, Entity, Every
 from casty_trio._base.env import Env
-from casty_trio._base.errors import HandlerTimeoutError
-from casty_trio.errors import SettingsError
+from casty_trio.errors import HandlerTimeoutError, SettingsError
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import ActorFailures, Simulation, TestSystem
 from tests.cluster.membership.simulated_clusters import NAME, PORT, run
 from tests.workflows.schedules.jobs import DAY, HOUR, MINUTE, go_to, node_after, skipped_runs

@@ -6,11 +6,12 @@ from typing import Any
 import anyio
 import pytest
 
-from casty_trio import Cron, Every, MemoryStore, Queue, Workflow
+from casty_trio import Cron, Every, Queue, Workflow
 from casty_trio._stores.runs.records import RunCommand
-from casty_trio._workflows.schedules.schedule_info import ScheduleInfo
 from casty_trio.errors import InvalidCallError, SettingsError, UnknownActorError, UnknownScheduleError, WorkflowPausedError
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import ActorFailures, TestSystem
+from casty_trio.workflows import ScheduleInfo
 from tests.workflows.schedules.jobs import DAY, HOUR, MINUTE, Digest, Report, Runs, go_to, node_after, skipped_runs
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]

@@ -12,9 +12,10 @@ import trio
 from hypothesis import given, settings, strategies as st
 from trio.testing import MockClock
 
-from casty_trio import Cron, Every, MemoryStore
+from casty_trio import Cron, Every
 from casty_trio._base.recurrence import MAX_COUNTED, due_times, first_time
 from casty_trio.errors import SettingsError
+from casty_trio.stores import MemoryStore
 from tests.workflows.schedules.jobs import DAY, HOUR, MINUTE, Report, Runs, node_after
 
 ZONES = ("Europe/Berlin", "America/New_York", "Australia/Lord_Howe", "America/Santiago", "America/Havana", "Pacific/Chatham")

@@ -14,7 +14,8 @@ import sentry_sdk
 from pydantic import SecretStr
 from sentry_sdk.integrations.logging import LoggingIntegration
 
-from casty_trio import ApplicationError, Queue, StepFailedError, Workflow, step
+from casty_trio import ApplicationError, Queue, Workflow, step
+from casty_trio.errors import StepFailedError
 from casty_trio.testing import TestSystem
 from tests.workflows.office import DeclinedError, Job, Office, Script, decline, fail, wait_for_approval
 

@@ -15,9 +15,10 @@ from typing import Any, TypeAlias
 import anyio
 import pytest
 
-from casty_trio import ClusteredActorSystem, StepAttempt, StepFailedError, SyncClient, Workflow, add_middleware, step
-from casty_trio.errors import InvalidCallError, SettingsError, UnknownWorkflowError
+from casty_trio import ClusteredActorSystem, SyncClient, Workflow, step
+from casty_trio.errors import InvalidCallError, SettingsError, StepFailedError, UnknownWorkflowError
 from casty_trio.sql import Outbox
+from casty_trio.workflows import StepAttempt, add_middleware
 from tests.workflows.office import DeclinedError, Job, Office, fail, hang
 
 pytestmark = [pytest.mark.anyio, pytest.mark.extended]

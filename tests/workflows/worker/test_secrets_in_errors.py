@@ -8,7 +8,8 @@ from urllib.parse import urlencode
 import pytest
 from pydantic import SecretBytes, SecretStr
 
-from casty_trio import ApplicationError, CastyError, Workflow, job, step
+from casty_trio import ApplicationError, Workflow, job, step
+from casty_trio.errors import CastyError
 from casty_trio.testing import TestSystem
 from tests.node.monitoring.traces import Traces
 

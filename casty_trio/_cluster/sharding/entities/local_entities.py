@@ -34,7 +34,6 @@ from casty_trio._actors.local_refs import LocalRef
 from casty_trio._actors.mailbox.items import MESSAGES_WAITING, MessagesWaiting, PipedResult, StopAfterQueue
 from casty_trio._actors.refs import AdaptedMessage, ReplySlot
 from casty_trio._actors.supervision.children import Children
-from casty_trio._base.errors import HandlerTimeoutError
 from casty_trio._base.event_loop import current_time
 from casty_trio._base.held_calls import hold
 from casty_trio._base.interfaces.context import Behavior, Mailbox
@@ -66,6 +65,7 @@ from casty_trio.errors import (
     AskError,
     AskTimeoutError,
     DecodeError,
+    HandlerTimeoutError,
     OutcomeUnknownError,
     StaleOwnerError,
     StoreUnavailableError,

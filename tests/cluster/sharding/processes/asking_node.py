@@ -9,8 +9,9 @@ from contextlib import asynccontextmanager
 
 import trio
 
-from casty_trio import ActorRef, AskError, Behaviors, ClusteredActorSystem, ShardEnvelope
+from casty_trio import ActorRef, Behaviors, ClusteredActorSystem, ShardEnvelope
 from casty_trio._base.settings import load_settings
+from casty_trio.errors import AskError
 from tests.cluster.membership.chaos.child import HOST, NAME
 from tests.cluster.membership.chaos.processes import ChaosError, Processes
 from tests.cluster.sharding.processes.items import NUM_SHARDS, ROLE, SHARD_TYPE, Touch, item

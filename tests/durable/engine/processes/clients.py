@@ -9,7 +9,8 @@ from typing import Final
 
 import trio
 
-from casty_trio import ActorRef, AskError, ClusterClient, ShardEnvelope
+from casty_trio import ActorRef, ClusterClient, ShardEnvelope
+from casty_trio.errors import AskError
 from tests.cluster.membership.chaos.child import HOST, NAME
 from tests.cluster.membership.chaos.processes import ChaosError, Processes
 from tests.durable.engine.processes.deposits import KINDS, NUM_SHARDS, Command, Deposit, Read

@@ -12,7 +12,8 @@ from typing import Final, TypeAlias
 
 import trio
 
-from casty_trio import ActorContext, ActorRef, AskError, Behavior, Behaviors, ClusterClient, ShardEnvelope
+from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusterClient, ShardEnvelope
+from casty_trio.errors import AskError
 from tests.cluster.membership.chaos.processes import ChaosError, Processes
 from tests.durable.engine.processes.clients import connect_clients
 from tests.durable.engine.processes.deposits import NUM_SHARDS

@@ -17,10 +17,10 @@ from typing import Any
 
 import trio
 
-from casty_trio import ClusteredActorSystem, Entity, PostgresStore, SqliteStore
+from casty_trio import ClusteredActorSystem, Entity
 from casty_trio._stores.bulk_access import Row, open_bulk_access
 from casty_trio._stores.state_index import entries, field_list
-from casty_trio._stores.state_store import StateStore
+from casty_trio.stores import PostgresStore, SqliteStore, StateStore
 from casty_trio.testing import TestSystem
 from tests.stores.postgres import postgres_server
 from tests.tools.bench.programs.measuring import Result, check, print_result
