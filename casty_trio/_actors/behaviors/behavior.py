@@ -342,7 +342,8 @@ def check_initial_behavior(behavior: Any) -> None:
         check_callable("the factory of a behaviour", behavior.factory)
     elif isinstance(behavior, Sharded | Broadcasted | Singleton):
         raise UsageError(
-            f"a {kind.__name__.lower()} behaviour is spawned by a ClusteredActorSystem itself, with no wrapper around it"
+            f"a {kind.__name__.lower()} behaviour is spawned by a ClusteredActorSystem itself, with no wrapper around it. "
+            "In a test, replace actor_system by a fixture for a node: see docs/how-to/test-actors.md#test-on-a-node"
         )
     elif kind is Projection:
         raise UsageError("a projection is spawned by a system itself, with no wrapper around it: system.spawn(..., name)")

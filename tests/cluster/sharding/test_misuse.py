@@ -57,7 +57,7 @@ def test_stop_of_an_entity_raises(how: str, on_node: Runner) -> None:
 async def test_local_system_rejects_clustered_behaviours(behavior: Behavior[Any]) -> None:
     """S5, S8."""
     async with ActorSystem("local") as system:
-        with pytest.raises(UsageError, match="spawned by a ClusteredActorSystem"):
+        with pytest.raises(UsageError, match=r"spawned by a ClusteredActorSystem.*a fixture for a node"):
             system.spawn(behavior, "name")
 
 
