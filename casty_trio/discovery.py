@@ -4,17 +4,17 @@ A discovery is an async function without arguments that returns host and port of
 can be called like such a function, on Trio and asyncio. To add a class, import it here and add it to `DISCOVERIES`.
 """
 
-from casty_trio._wire.discovery.aws import Ec2Discovery, EcsDiscovery
-from casty_trio._wire.discovery.azure import AzureTableDiscovery
+from casty_trio._wire.discovery.aws import Ec2, Ecs
+from casty_trio._wire.discovery.azure import AzureTable
 from casty_trio._wire.discovery.kubernetes import Kubernetes
 from casty_trio._wire.discovery.lookups import Dns, DnsService, Environment, FirstOf, NodeDirectory, Static
 
 __all__ = [
-    "AzureTableDiscovery",
+    "AzureTable",
     "Dns",
     "DnsService",
-    "Ec2Discovery",
-    "EcsDiscovery",
+    "Ec2",
+    "Ecs",
     "Environment",
     "FirstOf",
     "Kubernetes",

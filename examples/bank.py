@@ -55,7 +55,7 @@ async def transfer_money(client: ClusterClient, transfers: int) -> None:
     for _ in range(transfers):
         source, target = random.sample(OWNERS, 2)
         with suppress(NotEnoughMoney):
-            await client.entity(Account, source, timeout=30).transfer(target, 5)
+            await client.entity(Account, source, call_timeout=30).transfer(target, 5)
 
 
 def stop(node: subprocess.Popen[bytes]) -> None:

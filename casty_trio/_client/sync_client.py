@@ -143,19 +143,19 @@ class SyncClient:
         id: str,  # noqa: A002 - the usual name
         /,
         *,
-        timeout: float | None = None,
+        call_timeout: float | None = None,
         idempotency_key: str | None = None,
     ) -> SyncEntity[E]:
         """Return the handle of an entity. This sends nothing. The parameters are those of `ClusterClient.entity`.
 
-        If the client is not connected, a call through the handle first waits up to ``timeout`` seconds for a connection. It
-        raises `NotConnectedError` if that wait times out.
+        If the client is not connected, a call through the handle first waits up to ``call_timeout`` seconds for a
+        connection. It raises `NotConnectedError` if that wait times out.
 
         Examples:
             >>> client.entity(Account, "ann", idempotency_key="payment-17").call(Account.deposit, 100)
             100
         """
-        return SyncEntity(self._connection, cls, id, _check_timeout(timeout), idempotency_key)
+        return SyncEntity(self._connection, cls, id, _check_timeout(call_timeout), idempotency_key)
 
     def job(
         self,
@@ -179,7 +179,7 @@ class SyncClient:
         id: str,  # noqa: A002 - the usual name
         /,
         *,
-        timeout: float | None = None,
+        call_timeout: float | None = None,
     ) -> SyncWorkflowHandle[A, R]:
         """Return the handle of a workflow. This sends nothing. The parameters are those of `ClusterClient.workflow`.
 
@@ -188,7 +188,7 @@ class SyncClient:
             >>> checkout.start(order)
             >>> checkout.result(timeout=30)
         """
-        return SyncWorkflowHandle(self._connection, cls, id, _check_timeout(timeout))
+        return SyncWorkflowHandle(self._connection, cls, id, _check_timeout(call_timeout))
 
     def start_many(
         self, cls: WorkflowOrJob[A, Any], items: Iterable[StartItem[A]], /, **options: Unpack[StartKeywords]
@@ -322,7 +322,7 @@ class SyncEntity(Generic[E]):
             raise NoSuchMethodError(f"pass the method to call: write .call({self._cls.__name__}.{name}, ...)")
 
     def _proxy(self, client: ClusterClient) -> E:
-        return client.entity(self._cls, self._id, timeout=self._timeout, idempotency_key=self._key)
+        return client.entity(self._cls, self._id, call_timeout=self._timeout, idempotency_key=self._key)
 
     def _name_of(self, method: object) -> str:
         for base in self._cls.__mro__:  # the method of a base class stands for its override
@@ -404,7 +404,7 @@ class SyncWorkflowHandle(Generic[A, R]):
 
     def _call(self, function: Callable[[WorkflowHandle[A, R]], Awaitable[T]]) -> T:
         def call(client: ClusterClient) -> Awaitable[T]:
-            return function(client.workflow(self._cls, self.id, timeout=self._timeout))
+            return function(client.workflow(self._cls, self.id, call_timeout=self._timeout))
 
         return self._connection.call(call, self._timeout, needs_node=False)
 
@@ -635,7 +635,7 @@ class _SyncIterator(Iterator[tuple[K, T]]):
 
 def _check_timeout(timeout: float | None) -> float | None:
     if timeout is not None:
-        check_seconds("timeout", timeout)
+        check_seconds("call_timeout", timeout)
     return timeout
 
 

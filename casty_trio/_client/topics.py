@@ -1,6 +1,6 @@
-"""The topics that a client follows; see `ClusterClient.follow`.
+"""The topics that a client follows; see `ClusterClient.follow_topic`.
 
-The client has one `SharedSubscription` for each topic, and one `Follower` for each ``follow`` block. It decodes a message
+The client has one `SharedSubscription` for each topic, and one `Follower` for each block. It decodes a message
 once, and puts it into the buffer of each follower. `casty_trio._cluster.pubsub.followed_topics` is the other end.
 
 | State | Event | Next state | The followers get |
@@ -47,7 +47,7 @@ class State(Enum):
 
 
 class Follower(BufferedEvents):
-    """Buffers the messages of a topic for one ``async with client.follow(...)`` block, which iterates over it.
+    """Buffers the messages of a topic for one ``async with client.follow_topic(...)`` block, which iterates over it.
 
     Attributes:
         decided: set when the block can be entered, or has failed.
@@ -60,14 +60,14 @@ class Follower(BufferedEvents):
         self.error: Exception | None = None
 
     def fail(self, error: Exception) -> None:
-        """Let the entry into the ``follow`` block raise an error. No effect if the block was entered already."""
+        """Let the entry into the block raise an error. No effect if the block was entered already."""
         if not self.decided.is_set():
             self.error = error
             self.decided.set()
 
 
 class SharedSubscription(msgspec.Struct, eq=False):
-    """A client's single subscription to a topic, which all its ``client.follow(...)`` blocks for that topic share.
+    """A client's single subscription to a topic, which all its ``follow_topic`` blocks for that topic share.
 
     Attributes:
         in_gap: whether messages are being lost, because the contact does not receive those of some member.
@@ -79,16 +79,16 @@ class SharedSubscription(msgspec.Struct, eq=False):
     in_gap: bool = False
 
     def admit(self, follower: Follower) -> None:
-        """Let ``follower`` enter its ``follow`` block. If the subscription is losing messages, it first gets `Lagged`."""
+        """Let ``follower`` enter its block. If the subscription is losing messages, it first gets `Lagged`."""
         if not follower.decided.is_set():
             follower.decided.set()
             if self.in_gap:
                 follower.lag(None)
 
     def confirm(self, missed: int | None) -> None:
-        """Record that the contact has confirmed the subscription, and let waiting ``follow`` blocks start.
+        """Record that the contact has confirmed the subscription, and let waiting blocks start.
 
-        ``missed`` is the number of lost messages, or None if that is unknown. If it is not 0, each ``follow`` iterator gets
+        ``missed`` is the number of lost messages, or None if that is unknown. If it is not 0, each iterator gets
         a `Lagged`.
         """
         if self.state is not State.CONFIRMED:
@@ -100,7 +100,7 @@ class SharedSubscription(msgspec.Struct, eq=False):
             self.lag(missed)
 
     def lag(self, count: int | None) -> None:
-        """Put a `Lagged` for ``count`` lost messages into each running ``follow`` iterator. None is an unknown number."""
+        """Put a `Lagged` for ``count`` lost messages into each running iterator. None is an unknown number."""
         for follower in self.followers:
             if follower.decided.is_set():
                 follower.lag(count)
@@ -132,7 +132,7 @@ class FollowedTopics:
     async def follow(self, receptionist: str, topic: str, capacity: int) -> AsyncGenerator[AsyncIterator[Any]]:
         """Subscribe to a topic for the block, and yield an iterator that buffers up to ``capacity`` of its messages.
 
-        ``receptionist`` names the registry in which the nodes have registered the topic. See `ClusterClient.follow`.
+        ``receptionist`` names the registry in which the nodes have registered the topic. See `ClusterClient.follow_topic`.
         """
         follower = Follower(capacity)
         await checkpoint_if_cancelled()
@@ -228,7 +228,7 @@ class FollowedTopics:
                 raise ProtocolError("this report about topics has no meaning for a client")
 
     def on_published(self, body: memoryview) -> None:
-        """Decode a published message, and pass it to all ``follow`` iterators of its topic.
+        """Decode a published message, and pass it to all iterators of its topic.
 
         Raises:
             ProtocolError: it is malformed.

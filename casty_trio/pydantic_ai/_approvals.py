@@ -83,7 +83,7 @@ class AnswerWaiter(ExternalEventWaiter):
         # With the calls in the key, no deploy lets the answer about one call decide another one.
         calls = [] if pending is None else [*pending.approvals, *pending.calls]
         key = " ".join([name, *sorted(f"{call.tool_name}:{call.tool_call_id}" for call in calls)])
-        token, payload = await workflow.step(f"{self._agent_name}.ask", hand_out_token, key=key, **DEFAULT_RETRIES)
+        token, payload = await workflow.step(f"{self._agent_name}.ask", hand_out_token, replay_key=key, **DEFAULT_RETRIES)
         if payload is not None:
             return cast("JsonValue", payload)
         deadline = None if timeout is None else workflow.now() + timeout

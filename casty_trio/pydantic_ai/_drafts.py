@@ -85,7 +85,8 @@ async def follow_drafts(source: PubSub | ClusterClient, channel: str, /) -> Asyn
                 label.text = draft.text
         ```
     """
-    async with source.follow(topic_of(channel), Draft) as messages:
+    follow = source.follow_topic if isinstance(source, ClusterClient) else source.follow
+    async with follow(topic_of(channel), Draft) as messages:
         yield _LatestDrafts(messages)
 
 

@@ -157,7 +157,7 @@ class BoundStep:
 
         try:
             stored = json.loads(
-                await workflow.step(self._name(params), attempt, key=_key(params, run), returns=str, **options)
+                await workflow.step(self._name(params), attempt, replay_key=_key(params, run), returns=str, **options)
             )
         except AgentError as error:
             raise error.restore() from None

@@ -220,14 +220,14 @@ class TestSystem(ClusteredActorSystem):
         else:
             serve(cls, *args, **kwargs)
 
-    def workflow(self, cls: WorkflowOrJob[A, R], id: str, /, *, timeout: float | None = None) -> WorkflowHandle[A, R]:  # noqa: A002 - the usual name
+    def workflow(self, cls: WorkflowOrJob[A, R], id: str, /, *, call_timeout: float | None = None) -> WorkflowHandle[A, R]:  # noqa: A002 - the usual name
         """Return the handle of a workflow; see `ClusteredActorSystem.workflow`.
 
         On an event loop with a real clock, the handle's ``result()`` skips the delays between the attempts of a step. It
         raises `WaitTimeoutError` after ten seconds without progress, for example if the workflow sleeps or waits for a
         message. A running step counts as progress.
         """
-        return RunHandle(self._entities, _PreparedRuns(self._runs, self._prepare), cls, id, timeout)
+        return RunHandle(self._entities, _PreparedRuns(self._runs, self._prepare), cls, id, call_timeout)
 
     async def _prepare(self, request: RunRequest) -> None:
         if isinstance(request, Describe | AwaitEnd):

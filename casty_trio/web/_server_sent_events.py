@@ -136,7 +136,7 @@ def event_stream(
     check_given("request", request, Request)
     check_seconds("heartbeat", heartbeat)
     if live is not None and not isinstance(live, AbstractAsyncContextManager):
-        refuse("live", live, "the result of system.pubsub.follow(...) or client.follow(topic)")
+        refuse("live", live, "the result of system.pubsub.follow(...) or client.follow_topic(topic)")
     if isinstance(source, WorkflowHandle):
         if event_types or after:
             raise SettingsError("the stream of a workflow has no events: leave out their classes and after=, and use live=")

@@ -31,7 +31,7 @@ def share(symbol: str) -> Behavior[int]:
 
 
 async def print_prices(client: ClusterClient, task_status: TaskStatus[None]) -> None:
-    async with client.follow(PRICES, Price) as prices:
+    async with client.follow_topic(PRICES, Price) as prices:
         task_status.started()
         async for price in prices:
             # The change of the contact yields a Lagged when it starts, and another one when it ends.

@@ -112,7 +112,7 @@ async def test_failure_of_a_task_is_supervised_as_failure_of_its_actor(directive
         top = Behaviors.supervise(top, OneForOneStrategy(decider=lambda error: Directive.resume))
         system.spawn(top, "top")
         await wait_all_tasks_blocked()
-        child = system.lookup("/top/child")
+        child = system.actor_at("/top/child")
         assert child is not None
         child.tell(lambda ctx: ctx.start_soon(raise_error, failure))
         await wait_all_tasks_blocked()
@@ -141,7 +141,7 @@ async def test_failure_of_a_task_ends_a_handler_that_waits_for_ever(where: str, 
         await anyio.sleep(10)
         assert failures == [ActorFailed(ref, failure)]
         assert [letter.message for letter in letters] == ["message"]
-        assert system.lookup(ref.path) is None
+        assert system.actor_at(ref.path) is None
 
 
 async def test_handler_continues_if_the_strategy_resumes_after_the_failure_of_a_task(autojump_clock: MockClock) -> None:

@@ -157,7 +157,7 @@ def test_entities_and_singletons_run_in_the_context_that_spawned_their_type() ->
             for system in nodes.systems.values():
                 for number in range(8):
                     assert await system.ask(system.entity_ref("entity", str(number)), Read) == "type"
-                singleton = system.lookup("/single")
+                singleton = system.actor_at("/single")
                 assert singleton is not None
                 assert await system.ask(singleton, Read) == "single"
 

@@ -47,9 +47,9 @@ class BusyParent:
 
     async def fail_child(self, system: ActorSystem, failure: Exception) -> None:
         """Let the child fail while the parent handles a message, and then open the gate."""
-        system.lookup("/parent").tell("a message")  # type: ignore[union-attr] # it is running
+        system.actor_at("/parent").tell("a message")  # type: ignore[union-attr] # it is running
         await self.started.wait()
-        system.lookup("/parent/child").tell(failure)  # type: ignore[union-attr] # it is running
+        system.actor_at("/parent/child").tell(failure)  # type: ignore[union-attr] # it is running
         await wait_all_tasks_blocked()
         self.gate.set()
 
@@ -101,11 +101,11 @@ async def test_parent_stopped_from_outside_reports_the_failure_of_its_child(auto
         parent = system.spawn(busy_parent.behavior, "parent")
         await wait_all_tasks_blocked()
         async with anyio.create_task_group() as nursery:
-            system.lookup("/parent").tell("a message")  # type: ignore[union-attr] # it is running
+            system.actor_at("/parent").tell("a message")  # type: ignore[union-attr] # it is running
             await busy_parent.started.wait()
             nursery.start_soon(system.stop, parent)
             await wait_all_tasks_blocked()
-            system.lookup("/parent/child").tell(boom := Boom())  # type: ignore[union-attr] # it is running
+            system.actor_at("/parent/child").tell(boom := Boom())  # type: ignore[union-attr] # it is running
             await wait_all_tasks_blocked()
             busy_parent.gate.set()
         await wait_all_tasks_blocked()

@@ -60,8 +60,8 @@ async def test_ancestor_that_resumes_keeps_the_actors_in_between() -> None:
         ref.tell(Boom())
         await wait_all_tasks_blocked()
         assert system.report().actors == before - 1
-        assert system.lookup("/top/child/sibling") is not None
-        assert system.lookup("/top/child/child") is None
+        assert system.actor_at("/top/child/sibling") is not None
+        assert system.actor_at("/top/child/child") is None
 
 
 @pytest.mark.parametrize("depth", [1, 3])
@@ -152,7 +152,7 @@ async def test_escalated_failure_overtakes_queued_messages() -> None:
     async with checked_system() as system:
         ref = system.spawn(supervised(log, None, setup), "top", mailbox=Mailbox(3, overflow="drop_new"))
         await wait_all_tasks_blocked()
-        system.lookup("/top/leaf").tell(Boom())  # type: ignore[union-attr] # it is running
+        system.actor_at("/top/leaf").tell(Boom())  # type: ignore[union-attr] # it is running
         gate, started = anyio.Event(), anyio.Event()
 
         async def hold() -> None:

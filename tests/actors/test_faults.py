@@ -63,7 +63,7 @@ async def test_strategy_restarts_an_actor_whose_setup_fails() -> None:
         ref = system.spawn(supervised([], None, setup))
         await wait_all_tasks_blocked()
         assert len(starts) == 3
-        assert system.lookup(ref.path) == ref
+        assert system.actor_at(ref.path) == ref
 
 
 async def test_actor_can_watch_any_other_actor() -> None:
@@ -73,12 +73,12 @@ async def test_actor_can_watch_any_other_actor() -> None:
         top = Behaviors.setup(lambda ctx: recorder([ctx.spawn(counter(), "cousin")]))
         root, nested = system.spawn(counter()), system.spawn(top, "top")
         await wait_all_tasks_blocked()
-        cousin = system.lookup("/top/cousin")
+        cousin = system.actor_at("/top/cousin")
         assert cousin is not None
         deep = Behaviors.setup(lambda ctx: recorder([ctx.spawn(scripted_actor(log), "watcher")]))
         system.spawn(deep, "other")
         await wait_all_tasks_blocked()
-        watcher = system.lookup("/other/watcher")
+        watcher = system.actor_at("/other/watcher")
         assert watcher is not None
         for target in (root, nested, cousin):
             watcher.tell(lambda ctx, target=target: ctx.watch(target))
@@ -118,7 +118,7 @@ async def test_name_of_a_stopped_actor_can_be_used_again(end: str) -> None:
                 await system.wait_stopped(ref)
             else:
                 await system.stop(ref)
-        assert system.lookup("/worker") is None
+        assert system.actor_at("/worker") is None
 
 
 async def test_second_child_with_the_same_name_is_refused() -> None:

@@ -60,7 +60,7 @@ async def test_ask_cancelled_by_a_group_restart_fails_with_the_failure_of_the_si
     async with checked_system() as system:
         top = system.spawn(parent({"a": supervised([], strategy), "b": Sleeper(strategy).behavior}), "top")
         await wait_all_tasks_blocked()
-        ref: Any = system.lookup("/top/b")
+        ref: Any = system.actor_at("/top/b")
 
         async def fail() -> None:
             await anyio.sleep(1)
@@ -148,7 +148,7 @@ async def test_members_that_fail_together_count_as_one_restart() -> None:
         await wait_all_tasks_blocked()
         broken.set()
         await wait_all_tasks_blocked()
-        assert [system.lookup(member.path) for member in members] == members
+        assert [system.actor_at(member.path) for member in members] == members
         assert len(restarts) == 4
 
 
@@ -170,5 +170,5 @@ async def test_member_that_waits_for_the_failed_one_causes_no_further_restart(ki
         asking = system.spawn(Behaviors.supervise(Behaviors.receive(ask), strategy))
         asking.tell("ask")
         await wait_all_tasks_blocked()
-        assert system.lookup(failing.path) == failing
-        assert system.lookup(asking.path) == asking
+        assert system.actor_at(failing.path) == failing
+        assert system.actor_at(asking.path) == asking

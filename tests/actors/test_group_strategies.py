@@ -91,8 +91,8 @@ async def test_strategy_whose_method_affected_raises_stops_only_the_failed_actor
         ref = system.spawn(parent({name: supervised([], strategy) for name in "ab"}), "top")
         ref.tell(("a", Boom()))
         await wait_all_tasks_blocked()
-        assert system.lookup("/top/a") is None
-        assert system.lookup("/top/b") is not None
+        assert system.actor_at("/top/a") is None
+        assert system.actor_at("/top/b") is not None
 
 
 async def test_strategy_may_name_affected_actors_that_do_not_exist() -> None:
@@ -146,10 +146,10 @@ async def test_group_members_share_one_restart_limit() -> None:
         ref = system.spawn(parent({name: supervised([], strategy) for name in "ab"}), "top")
         ref.tell(("a", Boom()))
         await wait_all_tasks_blocked()
-        assert system.lookup("/top/a") is not None
+        assert system.actor_at("/top/a") is not None
         ref.tell(("b", Boom()))
         await wait_all_tasks_blocked()
-        assert system.lookup("/top/a") is system.lookup("/top/b") is None
+        assert system.actor_at("/top/a") is system.actor_at("/top/b") is None
 
 
 async def test_log_says_that_the_failures_of_a_group_stop_its_members(caplog: pytest.LogCaptureFixture) -> None:
@@ -173,8 +173,8 @@ async def test_one_for_one_strategy_counts_restarts_per_actor() -> None:
         for name in "ab":
             ref.tell((name, Boom()))
         await wait_all_tasks_blocked()
-        assert system.lookup("/top/a") is not None
-        assert system.lookup("/top/b") is not None
+        assert system.actor_at("/top/a") is not None
+        assert system.actor_at("/top/b") is not None
 
 
 async def test_one_for_one_strategy_does_not_look_at_the_siblings() -> None:
@@ -206,7 +206,7 @@ async def test_new_actor_with_an_old_name_starts_with_no_restarts() -> None:
             ref = system.spawn(supervised([], strategy), "worker")
             ref.tell(Boom())
             await wait_all_tasks_blocked()
-            assert system.lookup("/worker") == ref
+            assert system.actor_at("/worker") == ref
             await system.stop(ref)
 
 
@@ -247,7 +247,7 @@ async def test_member_that_waits_for_its_children_stops_with_its_group(autojump_
         await wait_all_tasks_blocked()
         ref.tell(("a", Boom()))  # above the limit, while b waits for its child
         await anyio.sleep(2)
-        assert system.lookup("/top/a") is system.lookup("/top/b") is None
+        assert system.actor_at("/top/a") is system.actor_at("/top/b") is None
 
 
 async def test_restart_counts_of_a_stopped_group_are_removed(caplog: pytest.LogCaptureFixture) -> None:

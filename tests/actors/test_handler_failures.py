@@ -270,7 +270,7 @@ async def test_foreign_cancellation_or_panic_fails_only_the_actor_that_raises_it
         (event,) = events
         assert event.ref == bad
         assert event.failure.__cause__ is error
-        assert system.lookup(bad.path) is None
+        assert system.actor_at(bad.path) is None
 
 
 @pytest.mark.parametrize("where", ["hook", "nursery"])

@@ -160,7 +160,7 @@ async def test_later_stop_shortens_the_grace_of_all_descendants(autojump_clock: 
             await wait_all_tasks_blocked()
             with anyio.move_on_after(100):
                 await system.stop(top, grace=float("inf"))
-            assert system.lookup("/top") == top
+            assert system.actor_at("/top") == top
             start = anyio.current_time()
             if grace is not None:
                 await system.stop(top, grace=grace)

@@ -105,7 +105,7 @@ class Program:
             case "stop":
                 self.tasks.start_soon(self.system.stop, ref)
             case "spawn again":
-                if self.system.lookup(ref.path) is None:
+                if self.system.actor_at(ref.path) is None:
                     self.refs[index] = self.spawn(index)
             case "sleep":
                 await anyio.sleep(0.4)

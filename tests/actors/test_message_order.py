@@ -307,7 +307,7 @@ async def test_spawn_refuses_values_that_are_no_initial_behaviour(first: Any) ->
         total: int = await system.ask(system.spawn(Behaviors.setup(parent), "bad"), Get)
         assert total == 0
         assert len(errors) == 1
-        assert system.lookup("/bad/child") is None
+        assert system.actor_at("/bad/child") is None
         assert len(running_tasks()) <= before + 3  # the actor, and the supervisor of its children
 
 

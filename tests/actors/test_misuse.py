@@ -27,7 +27,7 @@ async def test_stop_with_an_invalid_grace_does_not_stop_the_actor(seconds: Any) 
         ref = system.spawn(silent())
         with pytest.raises(SettingsError, match="grace must be seconds, 0 or more, not"):
             await system.stop(ref, grace=seconds)
-        assert system.lookup(ref.path) == ref
+        assert system.actor_at(ref.path) == ref
 
 
 @pytest.mark.parametrize("kind", ["once", "periodic"])
@@ -86,7 +86,7 @@ async def test_handler_cannot_wait_for_the_end_of_itself_or_an_ancestor(method: 
         errors: Log = []
 
         async def wait(ctx: Ctx) -> None:
-            target: Any = system.lookup(path)
+            target: Any = system.actor_at(path)
             try:
                 if nested:
                     await run_in_nursery(lambda: getattr(system, method)(target))
@@ -99,7 +99,7 @@ async def test_handler_cannot_wait_for_the_end_of_itself_or_an_ancestor(method: 
         await wait_all_tasks_blocked()
         [text] = errors
         assert text.startswith(f"/top/middle/leaf would wait for {path}, which")
-        assert system.lookup("/top/middle/leaf") is not None  # no actor was stopped
+        assert system.actor_at("/top/middle/leaf") is not None  # no actor was stopped
 
 
 async def test_background_tasks_and_unrelated_actors_can_wait_for_a_stop() -> None:
@@ -193,7 +193,7 @@ async def test_spawn_refuses_handlers_that_are_not_callable(behavior: Behavior[s
     async with checked_system() as system:
         with pytest.raises(UsageError, match="of a behaviour must be a function, not 3"):
             system.spawn(behavior, "actor")
-        assert system.lookup("/actor") is None
+        assert system.actor_at("/actor") is None
 
 
 def test_refs_of_a_system_that_has_not_started_raise_an_error() -> None:

@@ -22,7 +22,7 @@ async def test_refs_are_equal_if_they_name_the_same_incarnation(mailbox: Mailbox
     """L9."""
     async with ActorSystem("shop") as system, ActorSystem("shop") as other:
         ref = system.spawn(counter(), "cart", mailbox=mailbox)
-        same = system.lookup("/cart")
+        same = system.actor_at("/cart")
         ref_of_other_system = other.spawn(counter(), "cart", mailbox=mailbox)
         assert ref == same
         assert len({ref, same}) == 1

@@ -41,7 +41,7 @@ async def test_restarted_actor_keeps_its_ref_and_mailbox(make: Any) -> None:
             ref.tell(message)
         total: int = await system.ask(ref, Get)
         assert total == 30
-        assert system.lookup("/worker") == ref
+        assert system.actor_at("/worker") == ref
         await wait_all_tasks_blocked()
         assert events == [ActorFailed(ref, failure), ActorRestarted(ref, failure)]
 
@@ -305,7 +305,7 @@ async def test_failures_in_setup_and_hooks_reach_the_strategy(source: str) -> No
         await wait_all_tasks_blocked()
         expected = [source] if source == "pre_restart" else [source, source]  # a restart continues after pre_restart
         assert [str(event.failure) for event in failures if str(event.failure) != "first"] == expected
-        assert system.lookup(ref.path) == ref
+        assert system.actor_at(ref.path) == ref
 
 
 async def test_failing_pre_restart_does_not_shorten_the_backoff(autojump_clock: MockClock) -> None:

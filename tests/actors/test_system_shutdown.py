@@ -46,7 +46,7 @@ async def run_system(ending: str, system: ActorSystem, log: Log, boom: Exception
                 await anyio.sleep_forever()
             if ending == "raise":
                 raise boom
-            assert system.lookup(ref.path) == ref
+            assert system.actor_at(ref.path) == ref
 
 
 async def log_stopped_actors(system: ActorSystem, log: Log) -> None:
@@ -97,7 +97,7 @@ async def test_hooks_of_a_phase_run_concurrently(autojump_clock: MockClock) -> N
             replies.append(await system.ask(ref, lambda reply_to: Get(reply_to)))
 
         async def check_stopped() -> None:
-            assert system.lookup(ref.path) is None
+            assert system.actor_at(ref.path) is None
 
         system.on_shutdown("actors", ask_when_ready)
         system.on_shutdown("actors", ready.set)

@@ -188,7 +188,7 @@ async def test_timers_end_when_their_actor_stops_or_restarts(ending: str, autoju
             await system.stop(ref)
         if ending != "end of the block":
             await anyio.sleep(10)
-            assert (system.lookup(ref.path) is not None) == (ending == "restart")
+            assert (system.actor_at(ref.path) is not None) == (ending == "restart")
     handled = 2 if ending == "end of the block" else 0  # L22: the messages that were queued before
     assert log == ["old"] * handled
     assert (message_counts(system).sent, message_counts(system).dead) == (1 + handled, 0)

@@ -44,7 +44,7 @@ async def test_watcher_gets_one_terminated_per_actor(waits: bool, times: int) ->
         targets = [system.spawn(counter()) for _ in range(3)]
         nested = system.spawn(Behaviors.setup(lambda ctx: recorder([ctx.spawn(counter(), "child")])), "top")
         await wait_all_tasks_blocked()
-        child = system.lookup("/top/child")
+        child = system.actor_at("/top/child")
         assert child is not None
         ref = system.spawn(scripted_actor(log, waits=waits))
         for _ in range(times):
@@ -464,7 +464,7 @@ async def test_terminated_without_on_signal_fails_the_watcher() -> None:
         await system.wait_stopped(plain)
         await wait_all_tasks_blocked()
         assert [(event.ref, type(event.failure)) for event in stops] == [(target, type(None)), (plain, DeathPactError)]
-        assert system.lookup(resuming.path) == resuming
+        assert system.actor_at(resuming.path) == resuming
 
 
 async def test_on_signal_can_return_any_behaviour() -> None:

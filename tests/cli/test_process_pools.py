@@ -29,7 +29,7 @@ async def test_steps_and_methods_start_and_end_processes(start_method: str, loop
         try:
             await wait_until(ready.exists)
             async with ClusterClient(system_name="shop", store=store) as client:
-                assert await client.entity(Adder, "ann", timeout=30).add(start_method) == 3
+                assert await client.entity(Adder, "ann", call_timeout=30).add(start_method) == 3
                 job = client.workflow(Sum, "1")
                 await job.start(start_method)
                 with trio.fail_after(60):

@@ -111,7 +111,7 @@ def test_ask_fails_when_its_entity_is_stopped_while_handling_it() -> None:
 
             nursery.start_soon(ask)
             await trio.sleep(1)
-            region = node.lookup("/cart")
+            region = node.actor_at("/cart")
             assert region is not None
             await node.stop(region, grace=2.0)
         with pytest.raises(ActorStoppedError, match="cart is stopping on node-1"):

@@ -55,7 +55,7 @@ def test_client_on_a_copy_waits_for_a_node_on_the_copy() -> None:
                 ClusteredActorSystem("shop", store=copy, env=sim.env("staging")) as staging,
             ):
                 staging.serve(Visits)
-                assert await client.entity(Visits, "ann", timeout=60).add() == 1
+                assert await client.entity(Visits, "ann", call_timeout=60).add() == 1
 
     simulate(scenario, seed=1)
 
@@ -83,7 +83,7 @@ async def test_sync_client_and_commands_name_the_cause(tmp_path: Path, capsys: p
 
     def use_copy() -> None:
         with SyncClient(system_name="shop", store=copy) as client, pytest.raises(NotConnectedError, match=CAUSE):
-            client.entity(Visits, "ann", timeout=1).call(Visits.add)
+            client.entity(Visits, "ann", call_timeout=1).call(Visits.add)
         capsys.readouterr()
         assert main(["queues", "--system", "shop", "--store", copy, "--timeout", "1"]) != 0
         assert CAUSE in capsys.readouterr().err

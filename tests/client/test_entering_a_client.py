@@ -404,7 +404,7 @@ def test_invalid_entity_id_raises_at_the_sender(entity_id: Any) -> None:
     """W4: on clients and on nodes. Nothing is sent, so the connection stays open."""
 
     async def scenario(sim: Simulation, node: Any, client: ClusterClient, carts: Any) -> None:
-        for ref in (carts, node.lookup("/cart")):
+        for ref in (carts, node.actor_at("/cart")):
             with pytest.raises(UsageError):
                 ref.tell(ShardEnvelope(entity_id, Put(1)))
         with pytest.raises(UsageError):

@@ -100,7 +100,7 @@ async def test_client_follows_a_topic(node: NodeInThread, anyio_backend_name: st
             system.pubsub.publish(NEWS, Put(number))
 
     await anyio.to_thread.run_sync(node.call, lambda system: system.client_receptionist().register_topic(NEWS, Put))
-    async with ClusterClient([("127.0.0.1", node.port)], NAME) as client, client.follow(NEWS, Put) as news:
+    async with ClusterClient([("127.0.0.1", node.port)], NAME) as client, client.follow_topic(NEWS, Put) as news:
         await anyio.to_thread.run_sync(node.call, publish)
         assert [await anext(news) for _ in range(20)] == [Put(number) for number in range(20)]
 
@@ -116,7 +116,7 @@ async def test_followers_share_a_topic_and_lag_alone(node: NodeInThread, anyio_b
 
     await anyio.to_thread.run_sync(node.call, lambda system: system.client_receptionist().register_topic("n", prefix=True))
     client = ClusterClient([("127.0.0.1", node.port)], NAME)
-    async with client, client.follow(NEWS, Put) as fast, client.follow(NEWS, Put, capacity=1) as slow:
+    async with client, client.follow_topic(NEWS, Put) as fast, client.follow_topic(NEWS, Put, capacity=1) as slow:
         assert client.statistics().topics == 1
         await anyio.to_thread.run_sync(node.call, publish_and_unregister)
         assert [each async for each in fast] == [Put(0), Put(1), Put(2), Lagged(None)]

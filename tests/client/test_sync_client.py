@@ -92,7 +92,7 @@ def test_calls_raise_the_errors_of_the_async_client(client: SyncClient) -> None:
     with pytest.raises(InvalidCallError):
         client.entity(Cart, "errors").call(Cart.add)  # type: ignore[call-arg] # the mistake under test
     with pytest.raises(AskTimeoutError):
-        client.entity(Cart, "errors", timeout=0.05).call(Cart.hang)
+        client.entity(Cart, "errors", call_timeout=0.05).call(Cart.hang)
     with pytest.raises(UnknownWorkflowError):
         client.workflow(Greeting, "errors").info()
 
@@ -225,7 +225,7 @@ def test_block_raises_the_refusal_of_the_node(store: str) -> None:
 
 def test_call_waits_for_the_connection_only_as_long_as_its_timeout() -> None:
     with closing(SyncClient([("127.0.0.1", 1)], "shop", connect_timeout=600)) as client, pytest.raises(NotConnectedError):
-        client.entity(Cart, "ann", timeout=0.05).call(Cart.count)
+        client.entity(Cart, "ann", call_timeout=0.05).call(Cart.count)
     assert client_threads() == []
 
 

@@ -58,7 +58,7 @@ async def restart(first: ClusteredActorSystem, second: ClusteredActorSystem, cli
         replies.append(await client.ask(carts_of(client), entity_request("a", GetAll), timeout=30))
 
     async def call() -> None:
-        assert await client.entity(Document, "a", timeout=30).measure("text") == 4
+        assert await client.entity(Document, "a", call_timeout=30).measure("text") == 4
 
     async with AsyncExitStack() as stack:
         await (await stack.enter_async_context(anyio.create_task_group())).start(run_first)
@@ -116,7 +116,7 @@ def test_lone_node_holds_messages_only_for_clients_and_only_for_ten_seconds() ->
 @pytest.mark.anyio
 async def test_concurrent_calls_wait_for_room(tmp_path: Path) -> None:
     async def call(name: str) -> None:
-        assert await client.entity(Document, name, timeout=30).measure("x" * 100_000) == 100_000
+        assert await client.entity(Document, name, call_timeout=30).measure("x" * 100_000) == 100_000
 
     store = str(tmp_path / "store.db")
     async with ClusteredActorSystem(NAME, store=store) as node:

@@ -99,7 +99,7 @@ async def test_start_fails_at_its_timeout_if_the_store_is_away_too(shop: Shop) -
         async with shop.client() as client:
             host.lose_store()
             with trio.fail_after(3), pytest.raises(StoreUnavailableError, match=r"start of Import/1.* after 2 s: .*Error"):
-                await client.workflow(Import, "1", timeout=2).start("a")
+                await client.workflow(Import, "1", call_timeout=2).start("a")
 
     await shop.leave_traces()
     await (host := shop.sim.host("web")).run(web)
@@ -110,7 +110,7 @@ async def test_call_of_an_entity_waits_for_the_first_node(shop: Shop) -> None:
     await shop.leave_traces()
     async with shop.client() as client, trio.open_nursery() as tasks:
         with pytest.raises(NotConnectedError):
-            await client.entity(Counting, "a", timeout=1).add()
+            await client.entity(Counting, "a", call_timeout=1).add()
         tasks.start_soon(shop.start_node)
         assert await client.entity(Counting, "a").add() == 1
 

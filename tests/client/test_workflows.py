@@ -193,7 +193,7 @@ async def test_call_that_needs_a_node_fails_at_its_timeout(shop: Shop) -> None:
         await shop.stop_node()
         await trio.sleep(1)
         with trio.fail_after(3), pytest.raises(NotConnectedError, match="Import/1 has timed out after 2 s"):
-            await client.workflow(Import, "1", timeout=2).info()
+            await client.workflow(Import, "1", call_timeout=2).info()
 
 
 @both_ways

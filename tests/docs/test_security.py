@@ -80,7 +80,7 @@ class Peer:
     certificate: tls.Config
 
     def forge(self, path: str) -> ActorRef[Any]:
-        actor = self.n1.lookup(path)
+        actor = self.n1.actor_at(path)
         assert actor is not None
         if isinstance(self.api, ClusterClient):
             return ClientRef(self.api._parts.refs, actor.address)
@@ -134,8 +134,8 @@ async def ask_registered(peer: Peer) -> None:
 
 async def follow_topic(name: str, peer: Peer) -> None:
     topic: Topic[Written] = Topic(name)
-    source = peer.api if isinstance(peer.api, ClusterClient) else peer.api.pubsub
-    async with source.follow(topic, Written) as published:
+    follow = peer.api.follow_topic if isinstance(peer.api, ClusterClient) else peer.api.pubsub.follow
+    async with follow(topic, Written) as published:
         peer.n1.pubsub.publish(topic, Written("news"))
         assert await anext(published) == Written("news")
 

@@ -49,7 +49,7 @@ def with_waiting_tool(shop: Shop) -> Agent[None, str]:
         decision = await current_workflow().receive(Decision, timeout=7 * DAY, where={"order": order})
         if decision is None or not decision.is_approved:
             return "The tool call was denied."
-        return await current_workflow().step("refund", lambda: shop.refund(order), key=order, returns=str)
+        return await current_workflow().step("refund", lambda: shop.refund(order), replay_key=order, returns=str)
 
     return new_agent(shop, refund=Tool(refund, durable=False))
 
@@ -99,7 +99,7 @@ async def test_wait_survives_the_restart_of_all_nodes_on_a_file(tmp_path: Path) 
         async with ClusteredActorSystem("shop", store=store) as first, ClusteredActorSystem("shop", store=store) as second:
             for node in (first, second):
                 node.serve(Support, with_token(shop))
-            yield second.workflow(Support, "ticket", timeout=60)
+            yield second.workflow(Support, "ticket", call_timeout=60)
 
     async with two_nodes() as ticket:
         await ticket.start("17")

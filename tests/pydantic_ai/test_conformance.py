@@ -42,7 +42,7 @@ class RunAgent(Workflow[str, None]):
         async def report() -> None:
             self.outputs.append(output)
 
-        await self.ctx.step(REPORT, report, key="")
+        await self.ctx.step(REPORT, report, replay_key="")
 
 
 class CopiedRuns(SqliteRuns):

@@ -268,7 +268,7 @@ async def test_streaming_agents_end_and_repeat_nothing_finished_through_a_kill_a
             provider.holds = {(agent, "request 1"): 0 for agent in AGENTS}
             for agent in AGENTS:
                 tasks.start_soon(cluster.read, readers, agent)
-                await client.workflow(Research, agent, timeout=PATIENCE).start(agent)
+                await client.workflow(Research, agent, call_timeout=PATIENCE).start(agent)
 
             node = await cluster.hold_round(1)
             killed = await cluster.end(node, node.kill)

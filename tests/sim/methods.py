@@ -140,7 +140,7 @@ class Traffic(Invariant):
 
     async def _call(self, access: Access, host: str, request: Request) -> None:
         label, has_reply = request.label, False
-        till = access.entity(Till, request.till, timeout=6.0, idempotency_key=label if request.has_key else None)
+        till = access.entity(Till, request.till, call_timeout=6.0, idempotency_key=label if request.has_key else None)
         method = till.close if label.startswith("close") else till.note if request.is_note else till.record
         try:
             if label in self._keys.replies and self._rng.random() < 0.2:

@@ -66,7 +66,7 @@ class Subscriptions(Invariant):
 def _runs(system: ActorSystem, ref: ActorRef[Any]) -> bool:
     if isinstance(ref, AdapterRef | LocalRef):
         return not ref.cell.ended
-    return not isinstance(ref, LastingRef) or system.lookup(ref.path) is not None
+    return not isinstance(ref, LastingRef) or system.actor_at(ref.path) is not None
 
 
 class Listings(Invariant):

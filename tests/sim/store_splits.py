@@ -120,7 +120,7 @@ class HealthyCalls(Invariant):
     async def call(self, access: Access, host: str, shop: str, timeout: float | None = None) -> AskError | None:
         self._count = label = self._count + 1
         try:
-            await access.entity(Shop, shop, timeout=timeout).sell(label)
+            await access.entity(Shop, shop, call_timeout=timeout).sell(label)
         except AskError as error:
             self.observer.note(host, f"{label}: {error!r}")
             if isinstance(error, ActorFailedError):
@@ -230,7 +230,7 @@ class OneSideServes(Invariant):
     async def _call_all(self, access: Access, host: str, timeout: float) -> None:
         async def read(cls: type[Depot], entity_id: str) -> None:
             try:
-                await access.entity(cls, entity_id, timeout=timeout).labels()
+                await access.entity(cls, entity_id, call_timeout=timeout).labels()
             except AskError as error:
                 self.fail(f"{cls.__name__}/{entity_id} is not served: {error!r}", host)
 

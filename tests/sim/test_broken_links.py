@@ -49,7 +49,7 @@ def serve(system: ClusteredActorSystem, has_store: bool) -> None:
 
 async def call(system: ClusteredActorSystem, entity_id: str, has_store: bool) -> int:
     if has_store:
-        return await system.entity(Stock, entity_id, timeout=5).add()
+        return await system.entity(Stock, entity_id, call_timeout=5).add()
     return await system.ask(system.entity_ref("echo", entity_id), Ping, timeout=5)
 
 

@@ -146,7 +146,7 @@ class Till(Recorder, index=["phase"]):
                 self.ctx.schedule(message, 2.0, self.record, message)
 
     async def _take(self, label: str) -> None:
-        stock = self.ctx.entity(Stock, STOCKS[number_of(label) % 9 % 2], timeout=4.0)
+        stock = self.ctx.entity(Stock, STOCKS[number_of(label) % 9 % 2], call_timeout=4.0)
         try:
             self._witness.took(label, await stock.take(label))
         except RefusedError as error:

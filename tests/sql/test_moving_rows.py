@@ -341,7 +341,7 @@ async def test_log_and_errors_name_an_open_transaction_that_stalls_sqlite(
         with session(path) as connection:
             Outbox(path).start_sync(connection, Note, "1", "line")
             with pytest.raises(StoreUnavailableError, match=cause):
-                await system.entity(Notebook, "book", timeout=1.5).add("meanwhile")
+                await system.entity(Notebook, "book", call_timeout=1.5).add("meanwhile")
             await until(
                 lambda: any(cause in each.getMessage() for each in caplog.records if each.levelno >= logging.WARNING)
             )

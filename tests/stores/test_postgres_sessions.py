@@ -67,7 +67,7 @@ async def test_calls_take_effect_once_after_a_session_was_disturbed(by_node: Lit
         await (store._execute(by_node) if by_node else anyio.to_thread.run_sync(query, database, by_other))
         async with anyio.create_task_group() as tasks:
             for text in 2 * contents:
-                tasks.start_soon(node.entity(Notebook, "ann", idempotency_key=text, timeout=30).note, text)
+                tasks.start_soon(node.entity(Notebook, "ann", idempotency_key=text, call_timeout=30).note, text)
         notes = [noted.text async for _, noted in node.history(node.entity(Notebook, "ann"), Noted)]
     assert sorted(notes) == sorted(contents)
 

@@ -57,7 +57,7 @@ def serve(system: ClusteredActorSystem) -> None:
 async def call(system: ClusteredActorSystem, client: ClusterClient) -> None:
     ann = system.entity(Account, "ann")
     assert_type(await ann.deposit(1), int)
-    assert_type(await client.entity(Account, "ann", timeout=1, idempotency_key="one").deposit(amount=1), int)
+    assert_type(await client.entity(Account, "ann", call_timeout=1, idempotency_key="one").deposit(amount=1), int)
     await ann.deposit("1")  # type: ignore[arg-type] # pyright: ignore[reportArgumentType]
     await ann.deposit()  # type: ignore[call-arg] # pyright: ignore[reportCallIssue]
     await ann.withdraw(1)  # type: ignore[attr-defined] # pyright: ignore[reportAttributeAccessIssue, reportUnknownMemberType]

@@ -12,7 +12,7 @@ def spawned(system: ActorSystem, ctx: ActorContext[str]) -> None:
     assert_type(ctx.spawn(counter(), "child"), ActorRef[Message])
     assert_type(ctx.system.spawn(counter()), ActorRef[Message])
     assert_type(ctx.self, ActorRef[str])
-    assert_type(system.lookup("/counter"), ActorRef[Any] | None)
+    assert_type(system.actor_at("/counter"), ActorRef[Any] | None)
     assert_type(system.dead_letters, ActorRef[Any])
 
     system.spawn(counter)  # type: ignore[arg-type] # pyright: ignore[reportArgumentType]

@@ -59,7 +59,7 @@ async def with_stop_message(system: ClusteredActorSystem) -> None:
 
 
 def entity_info(ctx: Any) -> None:
-    info: EntityInfo = ctx.entity
+    info: EntityInfo = ctx.entity_info
     assert_type(info.fencing_token, tuple[int, int])
 
 

@@ -35,7 +35,7 @@ class Cleanup(Workflow[None, None]):
 
 
 def call_entities(client: SyncClient) -> None:
-    ann = client.entity(Account, "ann", timeout=1, idempotency_key="one")
+    ann = client.entity(Account, "ann", call_timeout=1, idempotency_key="one")
     assert_type(ann, SyncEntity[Account])
     assert_type(ann.call(Account.deposit, 1), int)
     assert_type(ann.call(Account.deposit, amount=1, note="rent"), int)

@@ -130,7 +130,7 @@ class Printing(Workflow[Order, None], retired=["fax"], journal_limit=100):
         assert_type(await look_up("ann"), int)
         assert_type(await render(order), bytes)
         assert_type(await self.count_pages(order), int)
-        assert_type(await self.ctx.step("approve", approve, key="bob"), Approval)
+        assert_type(await self.ctx.step("approve", approve, replay_key="bob"), Approval)
         assert_type(await self.ctx.child(Checkout, order, id="order-17"), str)
         assert_type(await self.ctx.gather(self.ctx.child(Checkout, order), render(order)), tuple[str, bytes])
         assert_type(self.ctx.patched("fax"), bool)

@@ -50,7 +50,9 @@ class Calls(Workflow[int, None]):
             service.running -= 1
 
     async def run(self, calls: int) -> None:
-        await self.ctx.gather(*(self.ctx.step("call", self.call, key=key, **self.service.options) for key in range(calls)))
+        await self.ctx.gather(
+            *(self.ctx.step("call", self.call, replay_key=key, **self.service.options) for key in range(calls))
+        )
 
 
 async def start_all(system: TestSystem, workflows: int, calls: int = 1, prefix: str = "") -> list[str]:

@@ -467,7 +467,7 @@ async def test_field_of_an_argument_may_be_removed_or_added(old: type[Letter], n
     assert await deploy(old, new) == result
 
 
-@step(key=lambda name, text: name)
+@step(replay_key=lambda name, text: name)
 async def write_to(name: str, text: str) -> str:
     return text
 

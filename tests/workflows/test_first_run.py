@@ -103,7 +103,7 @@ class Correct(Workflow[None, None]):
 
         logging.getLogger("shop").warning(random.Random(self.ctx.random()).choice("ab"))
         await self.ctx.gather(self.work(0), self.work(1))
-        await self.ctx.step("draw", draw, key="")
+        await self.ctx.step("draw", draw, replay_key="")
 
 
 async def test_serve_accepts_steps_and_seeded_generators(
@@ -133,7 +133,7 @@ class Collecting(Workflow[None, None]):
 
 class CollectingInThread(Collecting):
     async def run(self, _: None) -> None:
-        await self.ctx.step("collect", lambda: self.change(self), key="")
+        await self.ctx.step("collect", lambda: self.change(self), replay_key="")
 
 
 CHANGES: dict[str, Callable[[Any], object]] = {

@@ -327,7 +327,7 @@ async def test_cancellation_is_not_lost_in_a_loop_of_steps_that_finish(stage: St
             stage.effects.append("round")
 
         for _ in range(20):
-            await play.ctx.step("finish", finish, key="")
+            await play.ctx.step("finish", finish, replay_key="")
 
     stage.scripts["main"] = script
     await stage.play.start("main")
@@ -603,7 +603,7 @@ async def test_step_of_a_killed_run_gives_no_result_to_the_next_run(stage: Stage
                 await anyio.sleep(3)
             return name
 
-        return await play.ctx.step("stubborn", stubborn, key="")
+        return await play.ctx.step("stubborn", stubborn, replay_key="")
 
     names = ["second", "first"]
     stage.scripts["main"] = script
@@ -700,7 +700,7 @@ async def test_unusual_exception_of_a_step_is_a_failed_attempt(
         return flaky()
 
     function: Any = flaky_async if is_async else flaky
-    await stage.start(lambda play: play.ctx.step("flaky", function, key="", backoff=Backoff(HOUR, HOUR, jitter=0)))
+    await stage.start(lambda play: play.ctx.step("flaky", function, replay_key="", backoff=Backoff(HOUR, HOUR, jitter=0)))
     await stage.advance(HOUR + 1)
     assert await stage.result() == 2
 
@@ -711,7 +711,7 @@ async def test_result_that_cannot_be_stored_pauses_without_more_attempts(stage: 
         stage.effects.append("charge")
         return object()
 
-    await stage.start(lambda play: play.ctx.step("charge", charge, key=""))
+    await stage.start(lambda play: play.ctx.step("charge", charge, replay_key=""))
     await stage.advance(HOUR)
     assert (await stage.play.status(), stage.effects) == ("paused", ["charge"])
 
@@ -723,7 +723,7 @@ async def test_any_error_message_of_a_step_can_be_stored(stage: Stage, text: str
         stage.effects.append("attempt")
         raise ValueError(text)
 
-    await stage.start(lambda play: play.ctx.step("fail", fail, key="", attempts=2))
+    await stage.start(lambda play: play.ctx.step("fail", fail, replay_key="", attempts=2))
     await stage.advance(HOUR)
     with pytest.raises(WorkflowPausedError, match="ValueError"):
         await stage.result()
@@ -756,7 +756,7 @@ async def test_error_with_its_own_constructor_is_the_same_in_a_replay(stage: Sta
 
     async def script(play: Play) -> None:
         with pytest.raises(LimitError) as caught:
-            await play.ctx.step("charge", charge, key="")
+            await play.ctx.step("charge", charge, replay_key="")
         await play.act(f"{caught.value}: {caught.value.limit}")
         await play.note()
 

@@ -14,7 +14,7 @@ async def fetch(url: str) -> str:
 
 class Download(Workflow[str, str]):
     async def run(self, url: str) -> str:
-        return await self.ctx.step("fetch", lambda: fetch(url), key=url, returns=str, attempts=1, on_failure="raise")
+        return await self.ctx.step("fetch", lambda: fetch(url), replay_key=url, returns=str, attempts=1, on_failure="raise")
 
 
 @pytest.mark.parametrize("backend", ["trio", "asyncio"])

@@ -58,7 +58,7 @@ async def test_non_retryable_error_pauses_after_one_attempt_until_resume(start: 
             raise NonRetryableError("the key is wrong")
         return key
 
-    workflow = await start(lambda ctx: ctx.step("call", call, key=""))
+    workflow = await start(lambda ctx: ctx.step("call", call, replay_key=""))
     with pytest.raises(WorkflowPausedError, match=r"attempt 1 .* the key is wrong"):
         await workflow.result()
     await workflow.resume()
@@ -70,7 +70,7 @@ async def test_non_retryable_error_reaches_a_run_that_asks_for_failures(start: S
         raise NonRetryableError("the key is wrong")
 
     with pytest.raises(StepFailedError, match="attempt 1 of call"):
-        await (await start(lambda ctx: ctx.step("call", call, key="", on_failure="raise"))).result()
+        await (await start(lambda ctx: ctx.step("call", call, replay_key="", on_failure="raise"))).result()
 
 
 async def test_in_step_tells_a_step_from_run(start: Start) -> None:
@@ -78,7 +78,7 @@ async def test_in_step_tells_a_step_from_run(start: Start) -> None:
         async def look() -> bool:
             return ctx.in_step
 
-        return await look(), await ctx.step("look", look, key="")
+        return await look(), await ctx.step("look", look, replay_key="")
 
     assert await (await start(body)).result() == "(False, True)"
 

@@ -72,7 +72,7 @@ async def test_usage_after_the_time_limit_counts(office: Office) -> None:
 
     async def script(job: Job) -> None:
         with suppress(StepFailedError):
-            await job.ctx.step("late", lambda: end_late(job), key="", timeout=1, attempts=1, on_failure="raise")
+            await job.ctx.step("late", lambda: end_late(job), replay_key="", timeout=1, attempts=1, on_failure="raise")
         await job.act("next")
 
     await office.run(script)
@@ -80,7 +80,7 @@ async def test_usage_after_the_time_limit_counts(office: Office) -> None:
 
 
 async def test_plain_function_records_usage(office: Office) -> None:
-    await office.run(lambda job: job.ctx.step("work", lambda: job.ctx.record_usage(pages=2), key=""))
+    await office.run(lambda job: job.ctx.step("work", lambda: job.ctx.record_usage(pages=2), replay_key=""))
     assert (await office.job.info()).usage == {"pages": 2}
 
 

@@ -227,7 +227,7 @@ class Lagged(Event, frozen=True):
 
     Attributes:
         count: how many are missing. None if that is unknown, for example because a connection has ended. Then it may also
-            be that nothing is missing. Only `ClusterClient.follow` yields None.
+            be that nothing is missing. Only `ClusterClient.follow_topic` yields None.
     """
 
     count: int | None

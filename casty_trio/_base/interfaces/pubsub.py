@@ -111,8 +111,8 @@ class PubSub(ABC):
     ) -> AbstractAsyncContextManager[AsyncIterator[M | Lagged]]:
         """Iterate over the messages that any node publishes to a topic while the block runs. This needs no actor.
 
-        As with `ClusterClient.follow`, each message arrives at most once, and a `Lagged` stands wherever messages may be
-        missing. The iteration ends when this node stops.
+        As with `ClusterClient.follow_topic`, each message arrives at most once, and a `Lagged` stands wherever messages
+        may be missing. The iteration ends when this node stops.
 
         Parameters:
             topic: the topic, or its name.
@@ -261,7 +261,7 @@ class ClientReceptionist(ABC):
 
     @abstractmethod
     def register_topic(self, topic: Topic[M] | str, *message_types: type[M], prefix: bool = False) -> None:
-        """Let clients follow a topic of `PubSub` with `ClusterClient.follow`. Call this on each node that accepts clients.
+        """Let clients follow a topic with `ClusterClient.follow_topic`. Call this on each node that accepts clients.
 
         This node only remembers the name, and sends nothing until a client follows. A repeated call has no effect.
 

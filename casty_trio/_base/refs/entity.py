@@ -67,7 +67,7 @@ def check_entity_message(shard_type: str, entity_id: object, message: object = N
 
 
 class EntityInfo(msgspec.Struct, frozen=True):
-    """The identity of an entity, and the fencing token of its shard; the value of ``ctx.entity``.
+    """The identity of an entity, and the fencing token of its shard; the value of ``ctx.entity_info``.
 
     Attributes:
         shard_type: name of the sharded type.

@@ -101,7 +101,7 @@ class SubscriberTable:
         if not isinstance(subscriber, LocalRef | AdapterRef) or subscriber.cell.runtime is not self._cluster.runtime:
             node_id = self._cluster.runtime.node_id
             raise UsageError(
-                f"{ref!r} is not an actor of {node_id}: subscribe it on its own node; clients use client.follow(topic)"
+                f"{ref!r} is not an actor of {node_id}: subscribe it on its own node; clients use client.follow_topic(topic)"
             )
         address = subscriber.address
         return subscriber, RegistryEntry(key, address.path, address.incarnation, group or "")

@@ -250,7 +250,7 @@ class PersistenceService:
         Raises:
             UsageError: it has a stored state, and would continue without it.
         """
-        entity = cell.context.entity
+        entity = cell.context.entity_info
         if not is_storable(entity.entity_id):
             return
         stored = await self.calls.retry(partial(self._store.read, entity.shard_type, entity.entity_id))
@@ -294,7 +294,7 @@ class PersistenceService:
         if isinstance(actor, DurableActor):
             return actor.inbox.read()
         try:
-            entity = cell.context.entity
+            entity = cell.context.entity_info
         except UsageError:  # no entity: a client may send `MessagesWaiting` to any service
             return None
         if not is_storable(entity.entity_id):  # the store would fail, and be called again and again
@@ -377,7 +377,7 @@ def _identity(cell: ActorCell[Any], behavior: Durable[Any]) -> tuple[Key, int, t
     """
     entity: EntityInfo | None = None
     with suppress(UsageError):
-        entity = cell.context.entity
+        entity = cell.context.entity_info
     if entity is None:
         if behavior.entity_id is None:
             raise UsageError(f"{cell.path} is durable: its behaviour needs an entity_id=, under which its state is stored")

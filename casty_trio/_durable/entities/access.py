@@ -25,7 +25,15 @@ class EntityAccess(ABC):
     @abstractmethod
     def _entities(self) -> EntityGateway: ...
 
-    def entity(self, cls: type[E], id: str, /, *, timeout: float | None = None, idempotency_key: str | None = None) -> E:  # noqa: A002 - the usual name
+    def entity(
+        self,
+        cls: type[E],
+        id: str,  # noqa: A002 - the usual name
+        /,
+        *,
+        call_timeout: float | None = None,
+        idempotency_key: str | None = None,
+    ) -> E:
         """Return a proxy for an entity on any node. This sends nothing, and the entity need not exist.
 
         Awaiting a method of the proxy raises the `ApplicationError` of the method, `InvalidCallError` for wrong arguments,
@@ -34,7 +42,7 @@ class EntityAccess(ABC):
         Parameters:
             cls: the class that a node serves.
             id: the id of the entity: a string of 1 to 1 000 bytes.
-            timeout: seconds for which a call waits. By default, five more than the time limit of the type's methods.
+            call_timeout: seconds for which a call waits. By default, five more than the time limit of the type's methods.
             idempotency_key: for a day, a second call of a method of this entity with the same key gets the first result,
                 and changes nothing. With other arguments, it raises `KeyReusedError`.
 
@@ -46,7 +54,7 @@ class EntityAccess(ABC):
             >>> await system.entity(Account, "ann").deposit(100)
             100
         """
-        proxy: E = new_proxy(self._entities, cls, id, timeout, idempotency_key)
+        proxy: E = new_proxy(self._entities, cls, id, call_timeout, idempotency_key)
         return proxy
 
     def history(self, entity: EntityShape, /, *event_types: type[T], after: int = 0) -> AsyncIterator[tuple[int, T]]:

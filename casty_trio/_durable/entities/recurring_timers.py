@@ -131,7 +131,7 @@ class RecurringTimers:
         due = due_times(tick.when, tick.due, now)
         runs = not is_skipped(tick.when, due.latest, now)
         if not tick.is_schedule:
-            entity = self._actor.entity
+            entity = self._actor.entity_info
             title = f"the timer {name!r} of {entity.shard_type}/{entity.entity_id}"
             if runs and name in self._inbox.timers:
                 hold(SkippedRuns(entity.shard_type, title, "failed", 1, tick.previous).report, runtime)
@@ -174,5 +174,5 @@ class RecurringTimers:
 
     @property
     def _inbox(self) -> ActorInbox:
-        entity = self._actor.entity
+        entity = self._actor.entity_info
         return self._persistence.inbox_of((entity.shard_type, entity.entity_id))

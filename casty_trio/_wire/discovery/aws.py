@@ -94,7 +94,7 @@ class _AwsDiscovery(ABC):
 
 
 @dataclass(eq=False, repr=False, kw_only=True)
-class Ec2Discovery(_AwsDiscovery):
+class Ec2(_AwsDiscovery):
     """Finds the running EC2 instances with a tag. Returns their private addresses.
 
     It needs botocore from the extra ``aws``, and a role that allows ``ec2:DescribeInstances``.
@@ -113,7 +113,7 @@ class Ec2Discovery(_AwsDiscovery):
         SettingsError: botocore is not installed, or an argument is wrong.
 
     Examples:
-        >>> find = discovery.Ec2Discovery("shop", filters={"tag:stage": "production"})
+        >>> find = discovery.Ec2("shop", filters={"tag:stage": "production"})
         >>> ClusteredActorSystem("shop", private_ip, 25520, node_id, seed_nodes=find, required_quorum=3)
     """
 
@@ -148,7 +148,7 @@ class Ec2Discovery(_AwsDiscovery):
 
 
 @dataclass(eq=False, repr=False, kw_only=True)
-class EcsDiscovery(_AwsDiscovery):
+class Ecs(_AwsDiscovery):
     """Finds the running tasks of an ECS service. The tasks need the network mode ``awsvpc``.
 
     It needs botocore from the extra ``aws``, and a role that allows ``ecs:ListTasks`` and ``ecs:DescribeTasks``.
@@ -167,7 +167,7 @@ class EcsDiscovery(_AwsDiscovery):
         SettingsError: botocore is not installed, or an argument is wrong.
 
     Examples:
-        >>> ClusterClient(discovery.EcsDiscovery("shop", cluster="production"), "shop")
+        >>> ClusterClient(discovery.Ecs("shop", cluster="production"), "shop")
     """
 
     api: ClassVar[str] = "ecs"

@@ -33,7 +33,7 @@ RETRIES: Final = 2
 
 
 @dataclass(eq=False, repr=False)
-class AzureTableDiscovery(NodeDirectory):
+class AzureTable(NodeDirectory):
     """Finds the nodes in a table of Azure Storage, and registers this node there.
 
     It needs azure-data-tables from the extra ``azure``. The identity of the process needs the role "Storage
@@ -55,7 +55,7 @@ class AzureTableDiscovery(NodeDirectory):
         SettingsError: azure-data-tables is not installed, or an argument is wrong.
 
     Examples:
-        >>> find = discovery.AzureTableDiscovery("shop", endpoint="https://shop.table.core.windows.net")
+        >>> find = discovery.AzureTable("shop", endpoint="https://shop.table.core.windows.net")
         >>> ClusteredActorSystem("shop", private_ip, 25520, node_id, seed_nodes=find, required_quorum=3)
     """
 
@@ -75,7 +75,7 @@ class AzureTableDiscovery(NodeDirectory):
         if self.endpoint is None and self.connection_string is None:
             self.connection_string = self._env.variable(CONNECTION_STRING)
             if not self.connection_string:
-                raise SettingsError(f"AzureTableDiscovery needs an endpoint, or the variable {CONNECTION_STRING}")
+                raise SettingsError(f"AzureTable needs an endpoint, or the variable {CONNECTION_STRING}")
         self._renewed_at: dict[str, float] = {}  # by row
         self._client: Any = None
         self._tables, self._errors = import_extra("azure", "azure.data.tables", "azure.core.exceptions")
@@ -83,7 +83,7 @@ class AzureTableDiscovery(NodeDirectory):
             (self._identity,) = import_extra("azure", "azure.identity")
 
     def __repr__(self) -> str:
-        return f"AzureTableDiscovery({self.service!r})"
+        return f"AzureTable({self.service!r})"
 
     async def __call__(self) -> tuple[tuple[str, int], ...]:
         """Return the nodes.

@@ -10,8 +10,8 @@ import msgspec
 
 from casty_trio._base.connection_strings import HIDDEN, may_contain_password
 from casty_trio._base.errors import DiscoveryError
-from casty_trio._wire.discovery.aws import Ec2Discovery, EcsDiscovery
-from casty_trio._wire.discovery.azure import AzureTableDiscovery
+from casty_trio._wire.discovery.aws import Ec2, Ecs
+from casty_trio._wire.discovery.azure import AzureTable
 from casty_trio._wire.discovery.kubernetes import Kubernetes
 from casty_trio._wire.discovery.lookups import (
     DEFAULT_PORT,
@@ -37,9 +37,9 @@ DISCOVERIES: Final[Mapping[str, Callable[..., Lookup]]] = {
     "dns": Dns,
     "srv": DnsService,
     "kubernetes": Kubernetes,
-    "ec2": Ec2Discovery,
-    "ecs": EcsDiscovery,
-    "azure": AzureTableDiscovery,
+    "ec2": Ec2,
+    "ecs": Ecs,
+    "azure": AzureTable,
 }
 
 
@@ -57,7 +57,7 @@ def from_text(text: str) -> Lookup:
 
     Examples:
         >>> from_text("ec2:shop?region=eu-west-1&ports=25520,25521")
-        Ec2Discovery('shop')
+        Ec2('shop')
     """
     return create_from_text(text, DISCOVERIES, "discovery")
 

@@ -117,7 +117,7 @@ class StepDefinition(msgspec.Struct, frozen=True, eq=False):
     name: str
     owner: str
     options: StepOptions
-    key: Callable[..., object] | None = None
+    replay_key: Callable[..., object] | None = None
     is_job: bool = False
 
     def __post_init__(self) -> None:
@@ -158,14 +158,14 @@ def step(function: F, /) -> F: ...  # type: ignore[overload-overlap] # async fun
 def step(function: Callable[P, T], /) -> Callable[P, Coroutine[None, None, T]]: ...
 @overload
 def step(
-    *, name: str | None = None, key: Callable[..., object] | None = None, **options: Unpack[StepKeywords]
+    *, name: str | None = None, replay_key: Callable[..., object] | None = None, **options: Unpack[StepKeywords]
 ) -> StepDecorator: ...
 def step(
     function: Callable[..., Any] | None = None,
     /,
     *,
     name: str | None = None,
-    key: Callable[..., object] | None = None,
+    replay_key: Callable[..., object] | None = None,
     **options: Unpack[StepKeywords],
 ) -> Any:
     """Mark a method or a function as a step: it may do I/O, and its result is stored.
@@ -181,7 +181,7 @@ def step(
     Parameters:
         function: the function, if the decorator has no parentheses. Its parameters and its result need annotations.
         name: the name in the journal. By default, the name of the function.
-        key: gets the arguments, without ``self``, and returns a value that a replay compares instead of the arguments.
+        replay_key: gets the arguments, without ``self``, and returns a value that a replay compares instead of them.
 
     Other Parameters:
         attempts: the number of failures after which it gives up; ``math.inf`` is no limit. By default, the attempts last
@@ -212,14 +212,14 @@ def step(
     checked = StepOptions.of(options)
     if name is not None and not (isinstance(name, str) and name.isidentifier()):
         refuse("the name of a step", name, "a name that a method could have")
-    if key is not None:
-        check_callable("the key of @step", key)
+    if replay_key is not None:
+        check_callable("the replay_key of @step", replay_key)
 
     def decorate(function: Callable[..., Any]) -> Callable[..., Coroutine[Any, Any, Any]]:
         check_callable("the function of @step", function)
         has_self = next(iter(signature_of(function).parameters), "") in ("self", "cls")
         owner = ["", *function.__qualname__.split(".")][-2] if has_self else ""
-        definition = StepDefinition(function, name or function.__name__, owner or "self" * has_self, checked, key)
+        definition = StepDefinition(function, name or function.__name__, owner or "self" * has_self, checked, replay_key)
 
         @wraps(function)
         def call(*args: object, **kwargs: object) -> Coroutine[Any, Any, Any]:

@@ -128,7 +128,7 @@ def test_member_is_reachable_again_after_a_short_partition() -> None:
             await nodes.form("n1", "n2", "n3")
             system = nodes.systems["n1"]
             system.event_stream.subscribe(system.spawn(sink(events), "subscriber"), UnreachableMember)
-            system.event_stream.subscribe(system.lookup("/subscriber") or system.dead_letters, ReachableMember)
+            system.event_stream.subscribe(system.actor_at("/subscriber") or system.dead_letters, ReachableMember)
             nodes.split(["n3"], ["n1", "n2"])
             await trio.sleep(10)
             nodes.heal(["n3"], ["n1", "n2"])

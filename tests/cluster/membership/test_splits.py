@@ -240,9 +240,9 @@ def test_entity_gets_a_higher_fencing_token_after_a_store_of_the_program_has_ref
 
     def fenced(name: str) -> Behavior[ActorRef[bool]]:
         def receive(ctx: ActorContext[ActorRef[bool]], reply_to: ActorRef[bool]) -> Behavior[ActorRef[bool]]:
-            if ctx.entity.fencing_token < highest[0]:
+            if ctx.entity_info.fencing_token < highest[0]:
                 raise StaleOwnerError(f"{name} has a later owner")
-            highest[0] = ctx.entity.fencing_token
+            highest[0] = ctx.entity_info.fencing_token
             reply_to.tell(True)
             return Behaviors.same()
 

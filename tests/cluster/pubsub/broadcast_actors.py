@@ -86,7 +86,7 @@ def broadcast_ref(cluster: Cluster, node: str) -> BroadcastRef[Message]:
 
 async def received_by(system: ClusteredActorSystem, timeout: float = 5.0) -> tuple[int, ...]:
     """The numbers that the actor of a node has received."""
-    actor = system.lookup("/news")
+    actor = system.actor_at("/news")
     assert actor is not None
     numbers: tuple[int, ...] = await system.ask(actor, lambda r: GetNews(r), timeout=timeout)
     return numbers

@@ -117,7 +117,7 @@ def test_ask_returns_one_reply_per_member_sorted_by_address() -> None:
         async with cluster(sim) as nodes:
             await start_listeners(nodes)
             for number, name in enumerate(THREE, 1):
-                actor = nodes.systems[name].lookup("/news")
+                actor = nodes.systems[name].actor_at("/news")
                 assert actor is not None
                 for _ in range(number):
                     actor.tell(News(number))
@@ -300,7 +300,7 @@ def test_watching_ask_ends_when_the_actors_stop() -> None:
             async def stop() -> None:
                 await trio.sleep(1.0)
                 for system in nodes.systems.values():
-                    actor = system.lookup("/news")
+                    actor = system.actor_at("/news")
                     assert actor is not None
                     await system.stop(actor)
 
@@ -365,7 +365,7 @@ def test_broadcasted_actor_cannot_ask_itself() -> None:
         async with cluster(sim) as nodes:
             nodes.start("n1", "n2", on_start=start)
             await nodes.wait_formed("n1", "n2")
-            actor = nodes.systems["n2"].lookup("/news")
+            actor = nodes.systems["n2"].actor_at("/news")
             assert actor is not None
             with trio.fail_after(3):
                 assert await nodes.systems["n2"].ask(actor, Count) == 0
@@ -407,7 +407,7 @@ def test_check_serialization_applies_to_local_delivery(checked: bool) -> None:
             else:
                 ref.tell(unencodable)
                 await ref.send(unencodable)
-            actor = nodes.systems["n1"].lookup("/news")
+            actor = nodes.systems["n1"].actor_at("/news")
             assert actor is not None
             assert await nodes.systems["n1"].ask(actor, Count) == (0 if checked else 2)
 

@@ -39,7 +39,7 @@ def test_follower_gets_the_first_message_of_a_distant_node() -> None:
 
     async def program(nodes: Cluster, client: ClusterClient) -> None:
         nodes.sim.network.set_conditions(Conditions(delay=(0.3, 0.3)), between=("n1", "n2"))
-        async with client.follow(PRICES, Price) as prices:
+        async with client.follow_topic(PRICES, Price) as prices:
             publish(nodes, "n2", 1)
             assert await take(prices, 10) == [1]
 
@@ -50,10 +50,10 @@ def test_confirmation_of_an_earlier_subscription_does_not_count_for_a_later_one(
     async def program(nodes: Cluster, client: ClusterClient) -> None:
         nodes.sim.network.set_conditions(Conditions(delay=(0.5, 0.5)), between=("n1", "n2"))
         with trio.move_on_after(0.1):
-            async with client.follow(PRICES, Price):
+            async with client.follow_topic(PRICES, Price):
                 pass
         await trio.sleep(0.8)
-        async with client.follow(PRICES, Price) as prices:
+        async with client.follow_topic(PRICES, Price) as prices:
             publish(nodes, "n2", 1)
             assert await take(prices, 10) == [1]
 
@@ -62,7 +62,7 @@ def test_confirmation_of_an_earlier_subscription_does_not_count_for_a_later_one(
 
 def test_node_that_joins_publishes_and_leaves_causes_no_lagged() -> None:
     async def program(nodes: Cluster, client: ClusterClient) -> None:
-        async with client.follow(PRICES, Price) as prices:
+        async with client.follow_topic(PRICES, Price) as prices:
             nodes.start("n3", on_start=lambda system: system.pubsub.publish("another topic", 0))
             await nodes.wait_formed("n1", "n2", "n3")
             publish(nodes, "n3", 1)
@@ -76,7 +76,7 @@ def test_node_that_joins_publishes_and_leaves_causes_no_lagged() -> None:
 def test_follower_gets_every_message_that_a_leaving_node_has_accepted() -> None:
     async def program(nodes: Cluster, client: ClusterClient) -> None:
         pubsub, accepted = nodes.systems["n2"].pubsub, list[int]()
-        async with client.follow(PRICES, Price, capacity=100_000) as prices:
+        async with client.follow_topic(PRICES, Price, capacity=100_000) as prices:
             nodes.sim.host("n2").terminate()
             with suppress(SystemClosedError):
                 for number in count():
@@ -104,7 +104,7 @@ def test_loss_of_the_last_message_is_reported(fault: str) -> None:
     """P2."""
 
     async def program(nodes: Cluster, client: ClusterClient) -> None:
-        async with client.follow(PRICES, Price) as prices:
+        async with client.follow_topic(PRICES, Price) as prices:
             FAULTS[fault](nodes)
             publish(nodes, "n2", 1)
             assert set(await take(prices, 60)) == {UNKNOWN}
@@ -114,7 +114,7 @@ def test_loss_of_the_last_message_is_reported(fault: str) -> None:
 
 def test_crash_of_a_publishing_node_is_reported() -> None:
     async def program(nodes: Cluster, client: ClusterClient) -> None:
-        async with client.follow(PRICES, Price) as prices:
+        async with client.follow_topic(PRICES, Price) as prices:
             publish(nodes, "n2", 1)
             nodes.sim.host("n2").crash()
             assert set(await take(prices, 60)) == {UNKNOWN}
@@ -124,7 +124,7 @@ def test_crash_of_a_publishing_node_is_reported() -> None:
 
 def test_change_from_a_contact_that_leaves_is_reported() -> None:
     async def program(nodes: Cluster, client: ClusterClient) -> None:
-        async with client.follow(PRICES, Price) as prices:
+        async with client.follow_topic(PRICES, Price) as prices:
             nodes.sim.host("n1").terminate()
             assert set(await take(prices, 60)) == {UNKNOWN}
             publish(nodes, "n2", 1)
@@ -139,7 +139,7 @@ def test_long_gap_is_reported_at_its_start_and_at_its_end(cut_off: str) -> None:
     others = [host for host in ("n1", "n2") if host != cut_off]
 
     async def program(nodes: Cluster, client: ClusterClient) -> None:
-        async with client.follow(PRICES, Price) as prices:
+        async with client.follow_topic(PRICES, Price) as prices:
             nodes.split([cut_off], others)
             assert await take(prices, 30) == [UNKNOWN]
             publish(nodes, "n2", 1)
@@ -156,7 +156,7 @@ def test_follower_that_enters_while_a_node_is_cut_off_learns_it_immediately() ->
         nodes.split(["n1"], ["n2"])
         await trio.sleep(30)
         with trio.fail_after(0.1):
-            async with client.follow(PRICES, Price) as prices:
+            async with client.follow_topic(PRICES, Price) as prices:
                 assert await anext(prices) == UNKNOWN
 
     with_client(program, downing=None)
@@ -165,14 +165,14 @@ def test_follower_that_enters_while_a_node_is_cut_off_learns_it_immediately() ->
 @pytest.mark.parametrize("end", ["healed", "downed"])
 def test_further_follower_starts_with_lagged_only_during_a_gap(end: str) -> None:
     async def program(nodes: Cluster, client: ClusterClient) -> None:
-        async with client.follow(PRICES, Price) as first:
+        async with client.follow_topic(PRICES, Price) as first:
             nodes.split(["n1"], ["n2"])
             assert await take(first, 30) == [UNKNOWN]
-            async with client.follow(PRICES, Price) as second:
+            async with client.follow_topic(PRICES, Price) as second:
                 assert (await take(first), await take(second)) == ([], [UNKNOWN])
             nodes.heal(["n1"], ["n2"]) if end == "healed" else nodes.systems["n1"].down("n2")
             await trio.sleep(60)
-            async with client.follow(PRICES, Price) as third:
+            async with client.follow_topic(PRICES, Price) as third:
                 assert await take(third) == []
 
     with_client(program, downing=None)
@@ -181,7 +181,7 @@ def test_further_follower_starts_with_lagged_only_during_a_gap(end: str) -> None
 def test_node_that_learns_of_a_subscription_too_late_is_reported() -> None:
     async def program(nodes: Cluster, client: ClusterClient) -> None:
         nodes.split(["n1"], ["n2"])
-        async with client.follow(PRICES, Price) as prices:
+        async with client.follow_topic(PRICES, Price) as prices:
             assert await take(prices) == [UNKNOWN]
             publish(nodes, "n2", 1)
             nodes.heal(["n1"], ["n2"])
@@ -198,7 +198,7 @@ def test_message_that_a_node_publishes_while_it_joins_is_reported(other_topics: 
         system.pubsub.publish(PRICES, Price(1))
 
     async def program(nodes: Cluster, client: ClusterClient) -> None:
-        async with client.follow(PRICES, Price) as prices:
+        async with client.follow_topic(PRICES, Price) as prices:
             nodes.start("n3", on_start=on_start)
             assert await take(prices, 30) == [UNKNOWN]
 
@@ -208,7 +208,7 @@ def test_message_that_a_node_publishes_while_it_joins_is_reported(other_topics: 
 def test_new_member_that_cannot_reach_the_contact_is_reported() -> None:
     async def program(nodes: Cluster, client: ClusterClient) -> None:
         nodes.split(["n1"], ["n3"])
-        async with client.follow(PRICES, Price) as prices:
+        async with client.follow_topic(PRICES, Price) as prices:
             nodes.start("n3", seed_nodes=[("n2", PORT)])
             assert await take(prices, 60) == [UNKNOWN]
 
@@ -220,7 +220,7 @@ def test_follow_fails_if_the_client_has_no_contact() -> None:
         nodes.split(["c1"], ["n1", "n2"])
         await trio.sleep(30)
         with pytest.raises(NotConnectedError, match="prices"):
-            async with client.follow(PRICES, Price):
+            async with client.follow_topic(PRICES, Price):
                 pass
 
     with_client(program)
@@ -234,7 +234,7 @@ def test_messages_that_a_full_connection_drops_are_counted(publisher: str) -> No
     """P2: no later message arrives that could carry the count."""
 
     async def program(nodes: Cluster, client: ClusterClient) -> None:
-        async with client.follow(PRICES, Price) as prices:
+        async with client.follow_topic(PRICES, Price) as prices:
             publish(nodes, publisher, *range(1_000))
             taken = await take(prices)
             assert isinstance(taken[-1], Lagged)
@@ -245,7 +245,7 @@ def test_messages_that_a_full_connection_drops_are_counted(publisher: str) -> No
 
 def test_count_of_dropped_messages_stands_before_the_next_message() -> None:
     async def program(nodes: Cluster, client: ClusterClient) -> None:
-        async with client.follow(PRICES, Price) as prices:
+        async with client.follow_topic(PRICES, Price) as prices:
             publish(nodes, "n1", *range(1_000))
             await trio.sleep(0.02)
             publish(nodes, "n1", 1_000)
@@ -257,7 +257,7 @@ def test_count_of_dropped_messages_stands_before_the_next_message() -> None:
 
 def test_subscriptions_wait_for_room_on_a_full_connection() -> None:
     async def follow(nodes: Cluster, client: ClusterClient, topic: Topic[Price]) -> None:
-        async with client.follow(topic, Price) as prices:
+        async with client.follow_topic(topic, Price) as prices:
             await trio.sleep(5)
             await trio.sleep(nodes.sim.rng(topic.name).random())
             nodes.systems["n2"].pubsub.publish(topic, Price(1))
@@ -277,7 +277,7 @@ def test_subscriptions_wait_for_room_on_a_full_connection() -> None:
 
 def test_message_that_the_client_cannot_decode_is_counted() -> None:
     async def program(nodes: Cluster, client: ClusterClient) -> None:
-        async with client.follow(PRICES, Price) as prices:
+        async with client.follow_topic(PRICES, Price) as prices:
             nodes.systems["n2"].pubsub.publish("prices", Rumour())
             assert await take(prices) == [Lagged(1)]
             assert client.statistics().dropped == 1
@@ -353,7 +353,7 @@ def test_follower_that_reloads_at_each_lagged_misses_nothing(seed: int) -> None:
 
     async def follow(sim: Simulation, name: str, task_status: trio.TaskStatus[Any]) -> None:
         client = ClusterClient([(node, PORT) for node in NODES], NAME, env=sim.env(name))
-        async with client, client.follow(NUMBERS, str) as numbers:
+        async with client, client.follow_topic(NUMBERS, str) as numbers:
             followers.append(dict(ledger.published))
             task_status.started()
             await ledger.check(numbers, followers[-1])

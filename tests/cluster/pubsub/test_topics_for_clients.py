@@ -85,7 +85,7 @@ def with_client(program: Program, names: tuple[str, ...] = THREE) -> None:
 
 
 def service_at(nodes: Cluster, name: str) -> ActorRef[Any]:
-    ref = nodes.systems[name].lookup("/service")
+    ref = nodes.systems[name].actor_at("/service")
     assert ref is not None
     return ref
 

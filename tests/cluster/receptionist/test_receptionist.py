@@ -100,12 +100,12 @@ def test_services_are_found_on_every_node_and_reply() -> None:
                 assert instance.node is not None
                 assert reply == f"hello from {instance.node[0]}"
             assert [each.ref for each in listing.instances] == [each.ref for each in (await three.lookup(ECHO)).instances]
-            ref = three.lookup("/echo")
+            ref = three.actor_at("/echo")
             assert ref is not None
             await three.stop(ref)
             await trio.sleep(0.1)
             await wait_listed(nodes, "n1/echo", "n2/echo", timeout=0.1)
-            own = one.lookup("/echo")
+            own = one.actor_at("/echo")
             assert own is not None
             one.receptionist.tell(Deregister(ECHO, own))
             await trio.sleep(0.1)
@@ -169,7 +169,7 @@ def test_subscriber_gets_one_listing_per_change_in_order() -> None:
                 two.spawn(Behaviors.discoverable(echo(), key=ECHO), f"e{number}")
             await trio.sleep(1.0)
             assert received == [[], ["n2/e0", "n2/e1", "n2/e2"]]
-            stopping = two.lookup("/e1")
+            stopping = two.actor_at("/e1")
             assert stopping is not None
             await two.stop(stopping)
             await trio.sleep(1.0)
@@ -239,7 +239,7 @@ def test_comparison_of_registries_repairs_lost_changes(seed: int) -> None:
             nodes.split(["n1"], ["n3"])
             spawn_echo(nodes.systems["n1"])
             await wait_listed(nodes, "n1/echo", timeout=4.0)
-            ref = nodes.systems["n1"].lookup("/echo")
+            ref = nodes.systems["n1"].actor_at("/echo")
             assert ref is not None
             await nodes.systems["n1"].stop(ref)
             await wait_listed(nodes, timeout=4.0)
@@ -301,7 +301,7 @@ def test_service_must_declare_its_message_types() -> None:
             unannotated: Behavior[Any] = Behaviors.receive(lambda _, message: None)
             with pytest.raises(UnsupportedTypeError, match=r"/x does not tell which messages it handles"):
                 one.spawn(Behaviors.discoverable(unannotated, key=ECHO), "x")
-            assert one.lookup("/x") is None
+            assert one.actor_at("/x") is None
             one.receptionist.tell(Register(ECHO, one.spawn(echo("n1"), "by_hand")))
             set_up = Behaviors.setup(lambda ctx: Behaviors.discoverable(echo("n1"), key=ECHO))
             one.spawn(set_up, "later")
@@ -324,7 +324,7 @@ def test_message_to_a_stopped_service_is_a_dead_letter() -> None:
             await wait_listed(nodes, "n1/echo", "n2/echo")
             one, two = nodes.systems["n1"], nodes.systems["n2"]
             old = (await two.lookup(ECHO)).instances[0].ref
-            own = one.lookup("/echo")
+            own = one.actor_at("/echo")
             assert own is not None
             await one.stop(own)
             spawn_echo(one)

@@ -144,7 +144,7 @@ def test_client_gets_listing_changes_in_order() -> None:
         async with client.subscribe(ECHO) as listings:
             assert locations(await anext(listings)) == ["n1/echo", "n2/echo", "n3/echo"]
             two = nodes.systems["n2"]
-            ref = two.lookup("/echo")
+            ref = two.actor_at("/echo")
             assert ref is not None
             old = client.lookup(ECHO).instances[1].ref
             await two.stop(ref)
@@ -227,7 +227,7 @@ def test_client_cannot_reach_actors_that_are_not_exposed() -> None:
         service = client.lookup(ECHO).instances[0].ref
         for name in ("n1", "n2"):
             system = nodes.systems[name]
-            private = system.lookup("/private")
+            private = system.actor_at("/private")
             assert private is not None
             for address in (private.address, ActorAddress(NAME, "/private", name, PORT), ActorAddress(NAME, "/private")):
                 forged = ClientRef(client._parts.refs, address)
@@ -236,7 +236,7 @@ def test_client_cannot_reach_actors_that_are_not_exposed() -> None:
                     await client.ask(forged, lambda r: "psst")
                 with pytest.raises(RequestRefusedError, match="is not exposed to clients, and was not sent"):
                     await client.ask(service, lambda r, ref=forged: Tell(ref, r))
-            echo_there = system.lookup("/echo")
+            echo_there = system.actor_at("/echo")
             assert echo_there is not None
             any_incarnation = ClientRef(
                 client._parts.refs, ActorAddress(NAME, "/echo", name, PORT, runtime_of(system).uid, 0)
@@ -294,7 +294,7 @@ def test_node_remembers_the_latest_refs_sent_to_a_client(monkeypatch: pytest.Mon
         one, two = (each.ref for each in client.lookup(ECHO).instances)
         first, second, third = [await client.ask(one, Open) for _ in range(3)]
         [connection] = [each for each in node_of(nodes.systems["n1"]).connections if each.peer is None]
-        first_local: Any = nodes.systems["n1"].lookup(first.path)
+        first_local: Any = nodes.systems["n1"].actor_at(first.path)
         connection.write_ref(first_local)  # sending it again makes it the latest
         fourth = await client.ask(one, Open)
         assert len(connection.sent_refs) == 3
@@ -348,7 +348,7 @@ def test_many_services_are_sent_in_several_frames() -> None:
         key: ServiceKey[str] = ServiceKey(f"{'k' * 150}0")
         assert len(client.lookup(key).instances) == 500
         assert len(client.topology.registry) == 1_500
-        ref = nodes.systems["n1"].lookup(f"/{'p' * 100}0")
+        ref = nodes.systems["n1"].actor_at(f"/{'p' * 100}0")
         assert ref is not None
         await nodes.systems["n1"].stop(ref)
         await trio.sleep(0.5)

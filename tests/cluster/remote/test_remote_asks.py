@@ -225,7 +225,7 @@ def test_ended_ask_is_removed_from_the_queue() -> None:
                 one.spawn(cart("x"), "cart")
                 assert await other.ask(ref, request(GetAll)) == ()
                 assert dead_letters == []
-                assert one.lookup("/cart").cell.mailbox.sent == 1  # type: ignore[union-attr] # local ref
+                assert one.actor_at("/cart").cell.mailbox.sent == 1  # type: ignore[union-attr] # local ref
 
     simulate(scenario, 1)
 

@@ -45,7 +45,7 @@ class GetActorNumber:
 
 @dataclass(frozen=True)
 class GetInfo:
-    """Requests `ctx.entity`."""
+    """Requests `ctx.entity_info`."""
 
     reply_to: ActorRef[EntityInfo]
 
@@ -110,7 +110,7 @@ class Diary:
                     await trio.sleep(work)
                     reply_to.tell(actor)
                 case GetInfo(reply_to):
-                    reply_to.tell(ctx.entity)
+                    reply_to.tell(ctx.entity_info)
                 case Close(linger):
                     note("close")
                     await trio.sleep(linger)

@@ -175,7 +175,7 @@ def test_default_bound_counts_decoded_memory() -> None:
             nursery.start_soon(producer.run)
             await trio.sleep(5)
             nursery.cancel_scope.cancel()
-        mailbox = node.lookup("/sink/hot")
+        mailbox = node.actor_at("/sink/hot")
         assert isinstance(mailbox, entity_mailbox.EntityActorRef)
         assert producer.sent < 20
         assert sum(isinstance(item, Item) for item in mailbox.cell.mailbox.items) < 10  # the others are still encoded

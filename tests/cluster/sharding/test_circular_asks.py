@@ -86,7 +86,7 @@ def in_cluster(program: Callable[[Cluster], Awaitable[None]], size: int = 2) -> 
 
 def actor_on(nodes: Cluster, node: str, path: str = "/actor") -> ActorRef[Any]:
     """The ref of an actor on a node."""
-    ref = nodes.systems[node].lookup(path)
+    ref = nodes.systems[node].actor_at(path)
     assert ref is not None
     return ref
 

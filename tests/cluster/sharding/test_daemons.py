@@ -92,8 +92,8 @@ class WorkerLog:
             async def receive(ctx: ActorContext[Any], message: Msg) -> Behavior[Msg]:
                 match message:
                     case GetWorker(reply_to):
-                        assert ctx.entity.entity_id == daemon_id(index, count)
-                        assert ctx.entity.shard == index
+                        assert ctx.entity_info.entity_id == daemon_id(index, count)
+                        assert ctx.entity_info.shard == index
                         reply_to.tell((index, node))
                     case End(fail=True):
                         raise ValueError("worn out")

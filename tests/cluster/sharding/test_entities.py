@@ -106,7 +106,7 @@ def test_any_text_is_a_valid_entity_id(on_node: Runner, entity_id: str) -> None:
         assert node.report().actors == 5
         address = node.entity_ref("cart", entity_id).address
         assert address.name == entity_id
-        assert node.lookup(address.path) is not None
+        assert node.actor_at(address.path) is not None
         assert await node.ask(node.entity_ref("cart", entity_id), request(Name)) == entity_id
 
     on_node(program)
@@ -342,7 +342,7 @@ def test_stopped_region_can_be_spawned_again(on_node: Runner) -> None:
             open_shop(node)
         assert await node.ask(entity, request(GetAll)) == (1,)
         await node.stop(carts)
-        assert node.lookup("/cart") is None
+        assert node.actor_at("/cart") is None
         assert node.report().actors == 0
         entity.tell(Put(2))
         carts.tell(ShardEnvelope("a", Put(2)))
@@ -478,7 +478,7 @@ def test_refs_of_an_entity_are_equal(on_node: Runner) -> None:
         assert one.path == "/parent/a%2F1"
         one.tell(Leave())
         await trio.sleep(1)
-        assert node.lookup(one.path) is None
+        assert node.actor_at(one.path) is None
         assert await node.ask(one, request(GetSelf)) == one
         assert await node.ask(one, request(AskSelf)) == "refused"
         assert await node.ask(one, request(Repeat, 3)) == "done"
@@ -494,10 +494,10 @@ def test_children_stop_with_their_entity(on_node: Runner) -> None:
         for _ in range(3):
             paths = [await node.ask(parents, entity_request("a", SpawnChild, name)) for name in ("x", "y")]
             assert paths == ["/parent/a/x", "/parent/a/y"]
-            assert node.lookup("/parent/a/x") is not None
+            assert node.actor_at("/parent/a/x") is not None
             parents.tell(ShardEnvelope("a", Leave()))
             await trio.sleep(1)
-            assert node.lookup("/parent/a") is None
+            assert node.actor_at("/parent/a") is None
         assert node.report().actors == 2
 
     on_node(program)

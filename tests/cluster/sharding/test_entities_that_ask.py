@@ -352,7 +352,7 @@ def test_send_waits_for_a_full_connection_to_an_entity() -> None:
         await trio.sleep(3)
         system = cluster.systems["n1"]
         entity = ids_on(system, "n2")[0]
-        region: Any = system.lookup("/worker")
+        region: Any = system.actor_at("/worker")
         ref: ActorRef[Any] = system.entity_ref("worker", entity)
         for number in range(0, 400, 2):
             await ref.send(Note(number, bytes(2_000)))
@@ -434,7 +434,7 @@ def test_client_reaches_a_type_that_its_contact_has_stopped() -> None:
         system = cluster.systems["n1"]
         async with make_client(cluster.sim, contacts=[("n1", PORT)]) as client:
             workers: ActorRef[Any] = client.entity_ref("worker", num_shards=SHARDS)
-            workers_here: Any = system.lookup("/worker")
+            workers_here: Any = system.actor_at("/worker")
             await system.stop(workers_here)
             await trio.sleep(5)
             for entity in IDS:

@@ -1,4 +1,4 @@
-"""`extract_entity_id` and `extract_message`, which replace envelopes, and `ctx.entity`."""
+"""`extract_entity_id` and `extract_message`, which replace envelopes, and `ctx.entity_info`."""
 
 from __future__ import annotations
 

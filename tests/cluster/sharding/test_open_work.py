@@ -118,7 +118,7 @@ async def tell(ref: ActorRef[Done], message: Job) -> None:
 
 
 def helper_of(ctx: Ctx) -> ActorRef[Any]:
-    ref: ActorRef[Any] | None = ctx.system.lookup("/helper")
+    ref: ActorRef[Any] | None = ctx.system.actor_at("/helper")
     assert ref is not None
     return ref
 
@@ -752,7 +752,7 @@ def test_singleton_finishes_its_work_before_its_node_leaves(way: Way) -> None:
         cluster.start("n2", on_start=on_start)
         await cluster.wait_formed("n1", "n2")
         system = cluster.systems["n2"]
-        single: ActorRef[Any] | None = system.lookup("/single")
+        single: ActorRef[Any] | None = system.actor_at("/single")
         assert single is not None
         async with trio.open_nursery() as nursery:
 

@@ -87,7 +87,7 @@ def test_passivated_entity_restarts_only_for_a_message() -> None:
         send(region, "a", 1, passivate=True)
         await trio.sleep(1)
         assert system.report().actors == 1
-        assert system.lookup("/cart/a") is None
+        assert system.actor_at("/cart/a") is None
         assert await system.ask(region, actor_number("a")) == 2
 
     run(body)
@@ -215,7 +215,7 @@ def test_only_entities_can_passivate() -> None:
     errors = list[str]()
 
     def receive(ctx: Ctx, message: int) -> None:
-        for call in (ctx.passivate, lambda: ctx.entity):
+        for call in (ctx.passivate, lambda: ctx.entity_info):
             with pytest.raises(UsageError, match="is no entity") as error:
                 call()
             errors.append(str(error.value))
@@ -606,7 +606,7 @@ def test_entity_that_waits_for_its_children_to_restart_is_passivated() -> None:
             await trio.sleep(1)
             ref.tell(ShardEnvelope("b", "go on"))
             await trio.sleep(5)
-            assert system.lookup("/parent/a") is None
+            assert system.actor_at("/parent/a") is None
 
     simulate(scenario, 1)
 

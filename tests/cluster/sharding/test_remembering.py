@@ -352,7 +352,7 @@ def test_remembered_entities_start_on_another_node() -> None:
             await nodes.wait_ended("n3")
             await trio.sleep(10)
             assert {each for each, _ in diary.living} == set(IDS)
-            diary.living = {each for each in diary.living if nodes.systems["n1"].lookup(f"/cart/{each[0]}") is not None}
+            diary.living = {each for each in diary.living if nodes.systems["n1"].actor_at(f"/cart/{each[0]}") is not None}
             nodes.sim.host("n2").crash()
             await trio.sleep(60)
             assert {each for each, _ in diary.living} == set(IDS)

@@ -582,7 +582,7 @@ def test_single_node_runs_the_singleton_immediately() -> None:
         async with make_node(sim) as node:
             boss = node.spawn(Behaviors.singleton(log.behavior("n1"), stop_message=Close()), "boss")
             assert await node.ask(boss, where) == "n1"
-            assert node.lookup("/boss/instance") is not None
+            assert node.actor_at("/boss/instance") is not None
             started_at = trio.current_time()
         assert trio.current_time() - started_at < 1
         assert log.closed == ["n1"]

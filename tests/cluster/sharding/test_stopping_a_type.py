@@ -83,8 +83,8 @@ class Workers:
     async def _work(self, ctx: ActorContext[Work | Save], message: Work) -> None:
         await trio.sleep(message.seconds)
         if message.to:
-            assert ctx.entity is not None
-            next_type = self.types[self.types.index(ctx.entity.shard_type) - 1]
+            assert ctx.entity_info is not None
+            next_type = self.types[self.types.index(ctx.entity_info.shard_type) - 1]
             other: ActorRef[Any] = ctx.system.entity_ref(next_type, message.to)
             if self.send:
                 await other.send(Work(message.number))

@@ -107,7 +107,7 @@ def test_subscription_ends_when_its_entity_is_passivated(kind: str, adapter: boo
             publish_all(node)
             await trio.sleep(1)
             assert (readers.starts, readers.received, count_subscriptions(node)) == (10, received, before)
-            assert node.lookup("/reader/1") is None
+            assert node.actor_at("/reader/1") is None
 
     simulate(scenario, 1)
 
@@ -151,7 +151,7 @@ def test_subscription_on_another_node_ends_with_the_entity(kind: str) -> None:
                 assert count_subscriptions(node) == before
                 publish_all(node)
                 await trio.sleep(1)
-                assert [each.lookup(f"/cart/{number}") for each in nodes.systems.values() for number in range(10)] == [
+                assert [each.actor_at(f"/cart/{number}") for each in nodes.systems.values() for number in range(10)] == [
                     None
                 ] * 20
 

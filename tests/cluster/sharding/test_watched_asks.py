@@ -52,7 +52,7 @@ def test_watched_ask_ends_with_the_entity(target: str, on_node: Runner) -> None:
 def test_completed_ask_leaves_no_watcher(on_node: Runner) -> None:
     async def program(node: ClusteredActorSystem, carts: Carts) -> None:
         assert await node.ask(carts, entity_request("a", GetAll), watch=True) == ()
-        entity: Any = node.lookup("/cart/a")
+        entity: Any = node.actor_at("/cart/a")
         assert not entity.cell.extras.watches.watchers
 
     on_node(program)
@@ -89,7 +89,7 @@ def test_watched_ask_of_another_node_ends_with_the_actor() -> None:
         async with cluster(sim) as nodes:
             await nodes.form("n1", "n2", on_start=on_start)
             node = nodes.systems["n2"]
-            boss: Any = node.lookup("/boss")
+            boss: Any = node.actor_at("/boss")
             targets: list[ActorRef[Any]] = [boss, *(node.entity_ref("cart", f"{number}") for number in range(SHARDS))]
             for ref in targets:
                 ask = partial(node.ask, ref, request(Ignore), timeout=math.inf, watch=True)

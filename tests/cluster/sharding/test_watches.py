@@ -104,7 +104,7 @@ def test_watch_of_an_entity_that_does_not_run_ends_immediately(on_node: Runner) 
         node.spawn(watcher(signals)).tell(entity)
         await trio.sleep(1)
         assert signals == [Terminated(entity)]
-        assert node.lookup("/cart/a") is None
+        assert node.actor_at("/cart/a") is None
 
     on_node(program)
 
@@ -150,7 +150,7 @@ def test_watch_ends_with_an_entity_or_singleton_on_any_node() -> None:
     async def scenario(sim: Simulation) -> None:
         async with two_nodes(sim) as nodes:
             node = nodes.systems["n2"]
-            boss: Any = node.lookup("/boss")
+            boss: Any = node.actor_at("/boss")
             for ref in (boss, *(node.entity_ref("cart", f"{number}") for number in range(4))):
                 ref.tell(Put(1))
                 await check_watch_ends(node, ref, partial(ref.tell, Leave()))
@@ -171,7 +171,7 @@ def test_watch_of_a_broadcast_ends_with_its_last_actor() -> None:
             await two.stop(broadcast_ref_of(two, "news"))
             await two.stop(broadcast_ref_of(two, "news"))
             await trio.sleep(1)
-            assert (signals, two.lookup("/news")) == ([], None)
+            assert (signals, two.actor_at("/news")) == ([], None)
             await one.stop(news)
             await trio.sleep(1)
             assert signals == [Terminated(news)]

@@ -285,7 +285,7 @@ def test_durable_entity_that_fails_while_its_shard_moves_gets_its_stop_message()
         elif message == "fail":
             raise ValueError(message)
         else:
-            stopped.append(ctx.entity.entity_id)
+            stopped.append(ctx.entity_info.entity_id)
             ctx.passivate()
         return state + 1
 

@@ -273,7 +273,7 @@ def test_remembered_entities_start_elsewhere_and_other_types_stay() -> None:
 
     def worker(entity_id: str) -> Behavior[str]:
         def setup(ctx: ActorContext[str]) -> Behavior[str]:
-            starts.append((ctx.entity.shard_type, node_of(ctx)))
+            starts.append((ctx.entity_info.shard_type, node_of(ctx)))
             return Behaviors.ignore()
 
         return Behaviors.setup(setup)

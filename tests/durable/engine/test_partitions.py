@@ -37,7 +37,7 @@ class Cart(Entity[int], num_shards=6):
         return self.state
 
     async def buy(self, stock: str, seconds: float = 0.0, patience: float | None = None) -> int:
-        taken = await self.ctx.entity(Stock, stock, timeout=patience).take()
+        taken = await self.ctx.entity(Stock, stock, call_timeout=patience).take()
         await trio.sleep(seconds)
         self.state += 1
         return taken

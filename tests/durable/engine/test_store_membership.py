@@ -453,7 +453,7 @@ def test_terms_do_not_depend_on_the_wall_clock() -> None:
     tokens: list[tuple[int, int]] = []
 
     def entity(entity_id: str) -> Behavior[str]:
-        return Behaviors.receive(lambda ctx, message: tokens.append(ctx.entity.fencing_token))
+        return Behaviors.receive(lambda ctx, message: tokens.append(ctx.entity_info.fencing_token))
 
     async def scenario(sim: Simulation, store: MemoryStore, jump: float) -> None:
         sim.env("n1").wall_clock.jump(jump)

@@ -478,7 +478,7 @@ def test_message_that_a_failed_handler_has_stashed_takes_effect_once(directive: 
     attempts: list[str] = []
 
     def on_command(ctx: ActorContext[str], entries: tuple[str, ...], message: str) -> tuple[str, ...]:
-        if ctx.entity.entity_id == "ann":
+        if ctx.entity_info.entity_id == "ann":
             ctx.system.entity_ref("diary", "bob").tell(message)
             return entries
         attempts.append(message)
@@ -526,7 +526,7 @@ def test_new_message_does_not_overtake_stashed_ones_after_a_restart() -> None:
     """D8: it arrives during the back-off."""
 
     def on_command(ctx: ActorContext[str], entries: tuple[str, ...], message: str) -> Any:
-        if ctx.entity.entity_id == "ann":
+        if ctx.entity_info.entity_id == "ann":
             ctx.system.entity_ref("diary", "bob").tell(message)
         elif message == "bad":
             raise ValueError(message)
@@ -966,7 +966,7 @@ def test_wrongly_addressed_message_raises_in_the_handler() -> None:
     errors: list[str] = []
 
     def on_command(ctx: ActorContext[Any], entries: tuple[str, ...], message: str) -> tuple[str, ...]:
-        diaries: Any = ctx.system.lookup("/diary")
+        diaries: Any = ctx.system.actor_at("/diary")
         for ref, entity_id in ((diaries, ""), (ctx.system.entity_ref("diary", "bob"), "bob")):
             with pytest.raises(UsageError) as caught:
                 ref.tell(ShardEnvelope(entity_id, "lost"))
@@ -1058,7 +1058,7 @@ def test_entity_that_was_busy_soon_gets_a_message_whose_sender_has_crashed() -> 
 
 def test_entity_with_a_stashed_message_soon_gets_another_whose_sender_has_crashed() -> None:
     def on_command(ctx: ActorContext[str], entries: tuple[str, ...], message: str) -> Any:
-        if ctx.entity.entity_id == "ann":
+        if ctx.entity_info.entity_id == "ann":
             ctx.system.entity_ref("diary", "bob").tell(message)
         elif message == "early":
             ctx.stash.add(message)
@@ -1090,7 +1090,7 @@ def test_stashed_message_is_not_read_again_while_it_waits() -> None:
             return await super().messages(keys, limit)
 
     def on_command(ctx: ActorContext[str], entries: tuple[str, ...], message: str) -> Any:
-        if ctx.entity.entity_id == "ann":
+        if ctx.entity_info.entity_id == "ann":
             ctx.system.entity_ref("diary", "bob").tell(message)
             return (*entries, message)
         ctx.stash.add(message)

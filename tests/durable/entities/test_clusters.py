@@ -101,7 +101,7 @@ def test_method_takes_effect_once_if_its_node_goes_away(fault: str, runs: int) -
             await anyio.sleep(2)
 
         async with notebooks(sim, [script], "n1", "n2") as (_, client):
-            ann, bob = client.entity(Notebook, "ann", timeout=100), client.entity(Notebook, "bob")
+            ann, bob = client.entity(Notebook, "ann", call_timeout=100), client.entity(Notebook, "bob")
             await ann.run(0)
             await anyio.sleep(8)
             assert await ann.read() == await bob.read() == ["once"]
@@ -123,7 +123,7 @@ def test_method_that_outlasts_the_shutdown_of_its_node_takes_effect_once() -> No
             await anyio.sleep(7.5)
 
         async with notebooks(sim, [script], "n1", "n2", settings=Settings.local()) as (_, client):
-            ann = client.entity(Notebook, "ann", timeout=100)
+            ann = client.entity(Notebook, "ann", call_timeout=100)
             await ann.run(0)
             assert await ann.read() == ["once"]
         assert sorted(homes) == ["n1", "n2"]
@@ -160,7 +160,7 @@ def test_method_that_ends_its_node_after_an_await_is_set_aside(is_tell: bool, se
             self.ctx.tell(self.write, "later")
 
         async with restarting_node(sim, [poison, send]) as client:
-            ann = client.entity(Notebook, "ann", timeout=400)
+            ann = client.entity(Notebook, "ann", call_timeout=400)
             await ann.write("first")
             if is_tell:
                 await ann.run(1)
@@ -205,9 +205,9 @@ def test_slow_method_is_not_blamed_for_the_crashes_of_another_one() -> None:
 
         async with restarting_node(sim, [poison, lambda self: anyio.sleep(6)]) as client, anyio.create_task_group() as tasks:
             for owner in ("bob", "eve"):
-                tasks.start_soon(client.entity(Notebook, owner, timeout=400).run, 1)
+                tasks.start_soon(client.entity(Notebook, owner, call_timeout=400).run, 1)
             with pytest.raises(PoisonMessageError):
-                await client.entity(Notebook, "ann", timeout=400).run(0)
+                await client.entity(Notebook, "ann", call_timeout=400).run(0)
         assert sim.host("n1").crashes == 3
 
     run(scenario)
@@ -230,7 +230,7 @@ def test_last_attempts_of_methods_that_call_other_repeated_entities_do_not_deadl
                 host.crash(reset=True)
 
         async def call(owner: str, script: int) -> None:
-            await client.entity(Notebook, owner, timeout=400).run(script)
+            await client.entity(Notebook, owner, call_timeout=400).run(script)
 
         async with restarting_node(sim, [call_bob, crash_twice]) as client, anyio.create_task_group() as tasks:
             for owner in ("ann", "eve"):

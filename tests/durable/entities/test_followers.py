@@ -93,7 +93,7 @@ async def disconnect(cluster: Cluster) -> None:
 async def follow_through(fault: Callable[[Cluster], Coroutine[Any, Any, None]], sim: Simulation) -> None:
     async with started(sim) as cluster, cluster.client(cluster.home) as client:
         node = cluster.systems["n1"]
-        ann, of_node, of_client = node.entity(Statement, "ann", timeout=60), list[Any](), list[Any]()
+        ann, of_node, of_client = node.entity(Statement, "ann", call_timeout=60), list[Any](), list[Any]()
         cluster.tasks.start_soon(collect, node.follow(ann, Line), of_node)
         cluster.tasks.start_soon(collect, client.follow(client.entity(Statement, "ann"), Line), of_client)
         for amount in range(20):

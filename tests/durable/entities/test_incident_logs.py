@@ -106,7 +106,7 @@ def test_method_is_logged_with_its_line_after_half_of_its_time_and_at_its_end(ca
 def test_method_without_a_time_limit_is_logged_like_any_handler(caplog: pytest.LogCaptureFixture) -> None:
     async def incident(node: Any, store: StoppedStore) -> None:
         with suppress(AskTimeoutError):
-            await node.entity(PatientClerk, "a", timeout=11).wait(100)
+            await node.entity(PatientClerk, "a", call_timeout=11).wait(100)
 
     assert "has been handling one message for 10 s" in log_of(incident, caplog)[0].message
 

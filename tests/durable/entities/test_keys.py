@@ -200,7 +200,7 @@ async def test_caller_that_has_timed_out_gets_the_result_with_its_key(system: Te
     """E3: the method ends when nobody waits for it."""
     script.interruptions = [partial(anyio.sleep, 10)]
     with pytest.raises(TimeoutError):
-        await system.entity(Order, "1", idempotency_key="a", timeout=1).place("tea", 5)
+        await system.entity(Order, "1", idempotency_key="a", call_timeout=1).place("tea", 5)
     assert await system.entity(Order, "1", idempotency_key="a").place("tea", 5) == 5
     assert script.results == [5]
 
@@ -258,10 +258,10 @@ async def test_nested_call_with_other_arguments_in_the_second_run_raises(system:
 
 async def place_once(caller: ClusteredActorSystem | ClusterClient, how: str, item: str) -> None:
     if how in ("tell", "timer"):
-        await caller.entity(Order, "1", timeout=60).place_later(how, item)
+        await caller.entity(Order, "1", call_timeout=60).place_later(how, item)
         await anyio.sleep(20)
     else:
-        order = caller.entity(Order, "1", timeout=60, idempotency_key="a" if how == "key" else None)
+        order = caller.entity(Order, "1", call_timeout=60, idempotency_key="a" if how == "key" else None)
         assert await order.place(item, 5) == 5
     assert (await caller.entity(Order, "1").placed(), await caller.entity(Stock, item).reserved()) == (1, 5)
 

@@ -210,7 +210,7 @@ async def test_call_waits_for_one_failing_attempt(system: TestSystem, world: Wor
         await (system.entity(Log, name).tell() if how == "tell" else system.entity(Log, "main").timer(name))
     for _ in range(6):
         await anyio.sleep(15)
-        await system.entity(Log, "main", timeout=10.5).read()
+        await system.entity(Log, "main", call_timeout=10.5).read()
     world.errors.clear()
     await system.advance(200)
     assert await system.store.list_messages(None, 0, 10) == []

@@ -51,7 +51,7 @@ class Office:
     callers: dict[str, ClusteredActorSystem | ClusterClient]
 
     def ann(self, caller: str, timeout: float = 2) -> Notebook:
-        return self.callers[caller].entity(Notebook, "ann", timeout=timeout)
+        return self.callers[caller].entity(Notebook, "ann", call_timeout=timeout)
 
 
 CALLERS = ("same node", "other node", "client", "client of the other node")
@@ -101,7 +101,7 @@ def test_timeout_names_the_node_and_the_running_method() -> None:
 def test_timeout_of_a_call_with_a_key_names_the_line_of_its_method() -> None:
     async def scenario(sim: Simulation) -> None:
         async with open_office(sim) as office:
-            ann = office.callers["same node"].entity(Notebook, "ann", timeout=2, idempotency_key="order-17")
+            ann = office.callers["same node"].entity(Notebook, "ann", call_timeout=2, idempotency_key="order-17")
             error = await timeout_of(ann.run(0))
             assert error.waited_for == "handler"
             assert HANGS_AT in str(error)
@@ -124,7 +124,7 @@ def test_timeout_while_a_resource_opens_does_not_blame_the_store() -> None:
         async with open_office(sim) as office:
             system = office.nodes.systems["n1"]
             system.serve(Mailer)
-            error = await timeout_of(system.entity(Mailer, "ann", timeout=5).send(), 5)
+            error = await timeout_of(system.entity(Mailer, "ann", call_timeout=5).send(), 5)
             assert error.waited_for == "handler"
 
     run(scenario)
@@ -170,7 +170,7 @@ def test_timeout_names_the_store_for_a_load_and_for_a_commit() -> None:
         async with open_office(sim) as office:
             office.store.delay = 0.4
             commit = await timeout_of(office.ann("client", 0.2).write("a"), 0.2)
-            load = await timeout_of(office.callers["client"].entity(Notebook, "bob", timeout=0.2).read(), 0.2)
+            load = await timeout_of(office.callers["client"].entity(Notebook, "bob", call_timeout=0.2).read(), 0.2)
             assert (commit.waited_for, load.waited_for) == ("store", "store")
             assert "was handled, and its reply waited for the store" in str(commit)
             assert "the actor waits for its store" in str(load)

@@ -205,7 +205,7 @@ async def test_method_continues_after_the_timeout_of_its_caller() -> None:
     async with open_desk() as desk:
         await desk.ann.read()
         with pytest.raises(AskTimeoutError):
-            await desk.node.entity(Notebook, "ann", timeout=1).run(desk.add(write_slowly))
+            await desk.node.entity(Notebook, "ann", call_timeout=1).run(desk.add(write_slowly))
         assert await desk.ann.read() == ["slow"]
 
 
@@ -218,7 +218,7 @@ async def test_nested_call_does_not_end_at_the_timeout_of_the_first_caller() -> 
     async with open_desk() as desk:
         await desk.ann.read()
         with pytest.raises(AskTimeoutError):
-            await desk.node.entity(Notebook, "ann", timeout=1).run(desk.add(script))
+            await desk.node.entity(Notebook, "ann", call_timeout=1).run(desk.add(script))
         assert await desk.ann.read() == ["done"]
 
 

@@ -184,7 +184,7 @@ def test_timeout_of_a_call_names_the_entity_by_its_path() -> None:
         async with notebooks(sim, [hang], "n1") as (nodes, client):
             for caller in (client, nodes.systems["n1"]):
                 with pytest.raises(AskTimeoutError, match="no reply from /Notebook/ann within 1 s"):
-                    await caller.entity(Notebook, "ann", timeout=1).run(0)
+                    await caller.entity(Notebook, "ann", call_timeout=1).run(0)
 
     run(scenario)
 

@@ -72,7 +72,7 @@ async def test_calls_and_asks_are_counted_by_outcome() -> None:
         desk = Desk(system, system.store)
         for script in (hang, refuse, refuse, fail):
             with suppress(PageFullError, ActorFailedError, AskTimeoutError):
-                await system.entity(Notebook, "ann", timeout=5).run(desk.add(script))
+                await system.entity(Notebook, "ann", call_timeout=5).run(desk.add(script))
         await desk.bob.write("a")
         report = system.report()
     assert counted(method(report, "Notebook", "run").calls) == {"ok": 1, "application_error": 2, "failed": 1}
@@ -167,7 +167,7 @@ async def test_hanging_method_is_visible_without_a_message_behind_it() -> None:
     async with TestSystem() as system:
         desk = Desk(system, system.store)
         with suppress(AskTimeoutError):
-            await system.entity(Notebook, "ann", timeout=5).run(desk.add(hang))
+            await system.entity(Notebook, "ann", call_timeout=5).run(desk.add(hang))
         notebooks = system.report().type("Notebook")
         assert (notebooks.oldest_handler, notebooks.queued) == pytest.approx((5, 0))
         await anyio.sleep(5)
@@ -283,7 +283,7 @@ def test_each_ask_of_a_client_is_counted_on_one_node() -> None:
             await nodes.form("a", "b")
             async with ClusterClient([("a", PORT)], NAME, env=sim.env("client")) as client:
                 for owner in ("ann", "bob", "cy", "dee"):
-                    notebook = client.entity(Notebook, owner, timeout=5)
+                    notebook = client.entity(Notebook, owner, call_timeout=5)
                     await notebook.read()
                     for script in range(3):
                         with suppress(PageFullError, ActorFailedError, AskTimeoutError):

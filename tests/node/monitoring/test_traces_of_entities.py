@@ -293,7 +293,7 @@ def test_calls_keep_their_traces_if_their_node_goes_away(fault: str) -> None:
 
         async def request(name: str) -> None:
             with traces.span(name):
-                await client.entity(Till, "ann", timeout=200).run()
+                await client.entity(Till, "ann", call_timeout=200).run()
 
         def on_start(system: ClusteredActorSystem) -> None:
             system.serve(Till, work)

@@ -439,7 +439,7 @@ class Translation(Workflow[int, None]):
                 raise ConnectionError
             return "hej"
 
-        await self.ctx.step("danish.request", translate, key="hello", backoff=Backoff(60, 60))
+        await self.ctx.step("danish.request", translate, replay_key="hello", backoff=Backoff(60, 60))
 
 
 async def test_step_shows_the_usage_of_all_its_attempts_while_it_is_open_and_afterwards() -> None:

@@ -81,11 +81,11 @@ class Load:
 
     async def call_entity(self, number: int) -> None:
         self.expected[customer_of(number)] += number
-        await self._client.entity(Account, customer_of(number), timeout=TIMEOUT).deposit(number)
+        await self._client.entity(Account, customer_of(number), call_timeout=TIMEOUT).deposit(number)
 
     async def fill_cart(self, number: int) -> None:
         self.expected["carts"] += number
-        await self._client.entity(Cart, str(number), timeout=TIMEOUT).fill(number)
+        await self._client.entity(Cart, str(number), call_timeout=TIMEOUT).fill(number)
 
     async def approve_order(self, number: int) -> None:
         self.expected.update(orders=number, steps=number, children=number)

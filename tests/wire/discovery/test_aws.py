@@ -64,13 +64,13 @@ async def test_ec2_discovery_finds_running_instances_by_tag(endpoint: str, monke
     client("ec2", endpoint).terminate_instances(InstanceIds=[stopped[0]["InstanceId"]])
     addresses = sorted(instance["PrivateIpAddress"] for instance in shop)
 
-    find = discovery.Ec2Discovery("shop", region=REGION, endpoint=endpoint)
+    find = discovery.Ec2("shop", region=REGION, endpoint=endpoint)
     assert await find() == tuple((address, 25_520) for address in addresses)
-    find = discovery.Ec2Discovery(
+    find = discovery.Ec2(
         "test", tag_key="stage", filters={"tag:service": ["shop", "bank"]}, ports=(1, 2), region=REGION, endpoint=endpoint
     )
     assert await find() == tuple((address, port) for address in addresses for port in (1, 2))
-    assert await discovery.Ec2Discovery("nothing", region=REGION, endpoint=endpoint)() == ()
+    assert await discovery.Ec2("nothing", region=REGION, endpoint=endpoint)() == ()
     client("ec2", endpoint).terminate_instances(InstanceIds=[instance["InstanceId"] for instance in shop])
 
 
@@ -90,14 +90,14 @@ async def test_ecs_discovery_finds_running_tasks_of_a_service(loop_name: str, en
             tags=tags,
         )
 
-    find = discovery.EcsDiscovery("shop", cluster=cluster, port=7, region=REGION, endpoint=endpoint)
+    find = discovery.Ecs("shop", cluster=cluster, port=7, region=REGION, endpoint=endpoint)
     both = await find()
     assert [port for _, port in both] == [7, 7]
-    find = discovery.EcsDiscovery("shop", cluster=cluster, tags={"stage": "green"}, region=REGION, endpoint=endpoint)
+    find = discovery.Ecs("shop", cluster=cluster, tags={"stage": "green"}, region=REGION, endpoint=endpoint)
     [(address, _)] = await find()  # other tags of the task are ignored
     assert address in dict(both)
     with pytest.raises(DiscoveryError, match=r"the ecs API: .*ClusterNotFound"):
-        await discovery.EcsDiscovery("shop", cluster="missing", region=REGION, endpoint=endpoint)()
+        await discovery.Ecs("shop", cluster="missing", region=REGION, endpoint=endpoint)()
 
 
 @asynccontextmanager
@@ -122,14 +122,14 @@ async def single_response_server(response: bytes | None) -> AsyncGenerator[tuple
 async def test_throttled_request_is_repeated() -> None:
     async with single_response_server(THROTTLED) as (address, requests):
         with pytest.raises(DiscoveryError, match="RequestLimitExceeded"):
-            await discovery.Ec2Discovery("shop", region=REGION, endpoint=address)()
+            await discovery.Ec2("shop", region=REGION, endpoint=address)()
     assert len(requests) == aws.ATTEMPTS
 
 
 async def test_request_to_a_hanging_api_times_out() -> None:
     async with single_response_server(None) as (address, _):
         with pytest.raises(DiscoveryError, match=r"the ec2 API has not replied within 0\.2 s"):
-            await discovery.Ec2Discovery("shop", region=REGION, endpoint=address, timeout=0.2)()
+            await discovery.Ec2("shop", region=REGION, endpoint=address, timeout=0.2)()
 
 
 async def test_missing_credentials_are_a_discovery_error(endpoint: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -137,14 +137,14 @@ async def test_missing_credentials_are_a_discovery_error(endpoint: str, monkeypa
     monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
     monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", "/nothing")
     with pytest.raises(DiscoveryError, match="Unable to locate credentials"):
-        await discovery.Ec2Discovery("shop", region=REGION, endpoint=endpoint)()
+        await discovery.Ec2("shop", region=REGION, endpoint=endpoint)()
 
 
 async def test_wrong_arguments_are_refused() -> None:
     for make, text in (
-        (lambda: discovery.Ec2Discovery(""), "service must be a string"),
-        (lambda: discovery.Ec2Discovery("shop", ports=()), "ports must be one port at least"),
-        (lambda: discovery.EcsDiscovery("shop", port=0), "port must be"),
+        (lambda: discovery.Ec2(""), "service must be a string"),
+        (lambda: discovery.Ec2("shop", ports=()), "ports must be one port at least"),
+        (lambda: discovery.Ecs("shop", port=0), "port must be"),
     ):
         with pytest.raises(SettingsError, match=text):
             make()

@@ -44,10 +44,10 @@ def table(connection_string: str, loop_name: str, request: pytest.FixtureRequest
 
 
 async def test_nodes_announce_and_withdraw_themselves(table: dict[str, Any]) -> None:
-    find = discovery.AzureTableDiscovery("shop", **table)
+    find = discovery.AzureTable("shop", **table)
     await find.announce(*ONE, leads=False)
-    await discovery.AzureTableDiscovery("shop", **table).announce(*OTHER, leads=False)
-    await discovery.AzureTableDiscovery("bank", **table).announce("10.0.0.9", 1, leads=False)
+    await discovery.AzureTable("shop", **table).announce(*OTHER, leads=False)
+    await discovery.AzureTable("bank", **table).announce("10.0.0.9", 1, leads=False)
     assert sorted(await find()) == [ONE, OTHER]
     await find.withdraw(*ONE)
     assert await find() == (OTHER,)
@@ -57,7 +57,7 @@ async def test_nodes_announce_and_withdraw_themselves(table: dict[str, Any]) -> 
 
 async def test_deleted_row_is_written_again_when_it_is_renewed(table: dict[str, Any]) -> None:
     env = ManualClockEnv()
-    find = discovery.AzureTableDiscovery("shop", env=env, **table)
+    find = discovery.AzureTable("shop", env=env, **table)
     await find.announce(*ONE, leads=False)
     TableClient.from_connection_string(table["connection_string"], table["table"]).delete_entity("shop", "10.0.0.1,25520")
     await find.announce(*ONE, leads=False)
@@ -68,8 +68,8 @@ async def test_deleted_row_is_written_again_when_it_is_renewed(table: dict[str, 
 
 
 async def test_old_rows_are_ignored_and_the_leader_deletes_them(table: dict[str, Any]) -> None:
-    await discovery.AzureTableDiscovery("shop", **table).announce(*OTHER, leads=False)
-    find = discovery.AzureTableDiscovery("shop", renew_every=1e-6, **table)
+    await discovery.AzureTable("shop", **table).announce(*OTHER, leads=False)
+    find = discovery.AzureTable("shop", renew_every=1e-6, **table)
     await find.announce(*ONE, leads=False)
     assert await find() == (ONE,)
     rows = TableClient.from_connection_string(table["connection_string"], table["table"])
@@ -79,7 +79,7 @@ async def test_old_rows_are_ignored_and_the_leader_deletes_them(table: dict[str,
 
 
 async def test_read_only_discovery_writes_nothing(table: dict[str, Any]) -> None:
-    find = discovery.AzureTableDiscovery("shop", read_only=True, **table)
+    find = discovery.AzureTable("shop", read_only=True, **table)
     await find.announce(*ONE, leads=True)
     with pytest.raises(DiscoveryError, match=r"the table '\w+' cannot be used: .*not exist"):
         await find()
@@ -87,9 +87,9 @@ async def test_read_only_discovery_writes_nothing(table: dict[str, Any]) -> None
 
 async def test_connection_string_comes_from_the_environment(table: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(SettingsError, match="needs an endpoint, or the variable AZURE_STORAGE_CONNECTION_STRING"):
-        discovery.AzureTableDiscovery("shop")
+        discovery.AzureTable("shop")
     monkeypatch.setenv("AZURE_STORAGE_CONNECTION_STRING", table["connection_string"])
-    find = discovery.AzureTableDiscovery("shop", table=table["table"])
+    find = discovery.AzureTable("shop", table=table["table"])
     await find.announce(*ONE, leads=False)
     assert await find() == (ONE,)
 
@@ -98,6 +98,6 @@ async def test_connection_string_comes_from_the_environment(table: dict[str, Any
 async def test_wrong_credentials_are_a_discovery_error(table: dict[str, Any]) -> None:
     wrong = table["connection_string"].replace("AccountKey=E", "AccountKey=F")
     with pytest.raises(DiscoveryError, match="cannot be used"):
-        await discovery.AzureTableDiscovery("shop", connection_string=wrong).announce(*ONE, leads=False)
+        await discovery.AzureTable("shop", connection_string=wrong).announce(*ONE, leads=False)
     with pytest.raises(DiscoveryError, match="cannot be used"):
-        await discovery.AzureTableDiscovery("shop", connection_string="nonsense")()
+        await discovery.AzureTable("shop", connection_string="nonsense")()

@@ -260,7 +260,7 @@ def test_publication_that_takes_too_much_memory_reaches_no_subscriber() -> None:
 
     async def body(node: ClusteredActorSystem, client: ClusterClient) -> None:
         node.client_receptionist().register_topic(topic, Import)
-        async with client.follow(topic, Import) as messages:
+        async with client.follow_topic(topic, Import) as messages:
             for rows in (TOO_LARGE, 1):
                 node.pubsub.publish(topic, Import(sets(rows)))
             async for message in messages:

@@ -140,9 +140,9 @@ class Report(Workflow[str, str]):
 
     async def run(self, mistake: str) -> str:
         if mistake == "closure":
-            return await self.ctx.step("closure", lambda: mistake, key=0, process=True)
+            return await self.ctx.step("closure", lambda: mistake, replay_key=0, process=True)
         text = await (self.outer() if mistake == "nested" else self.render(mistake))
-        return await self.ctx.step("shout", partial(shout, text), key=text, process=True)
+        return await self.ctx.step("shout", partial(shout, text), replay_key=text, process=True)
 
 
 def shout(text: str) -> str:

@@ -73,7 +73,7 @@ async def test_values_are_carried_from_the_start(office: Office, add: Add, way: 
 
     office.plan.scripts |= {
         "step": lambda job: job.act("read"),
-        "lambda": lambda job: job.ctx.step("read", lambda: read_tenant(job), key=""),
+        "lambda": lambda job: job.ctx.step("read", lambda: read_tenant(job), replay_key=""),
         "child": lambda job: job.ctx.child(Job, "step"),
         "independent": independent,
         "from a step": lambda job: job.act("start"),

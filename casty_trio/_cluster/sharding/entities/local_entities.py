@@ -94,7 +94,7 @@ class HostedEntityContext(Context[Any]):
         return self._entity.entities.entity_ref(self._entity.entity_id)
 
     @property
-    def entity(self) -> EntityInfo:
+    def entity_info(self) -> EntityInfo:
         own = self._entity
         return EntityInfo(own.entities.router.shard_type, own.entity_id, own.shard, own.fencing_token, own.cluster)
 
