@@ -88,8 +88,8 @@ class StateStore(MemberStore):
     """A database for the state of durable actors.
 
     Pass it to a system as ``store=``. `SqliteStore` needs no server and serves all nodes of one machine; `PostgresStore`
-    serves a cluster. Implement this class for another database, and test it with
-    `check_state_store` in tests/stores/conformance.py.
+    serves a cluster. The class is public for annotations; its methods are internal, and may change. The rest is for
+    contributors of another store, which has to pass `check_state_store` in tests/stores/conformance.py.
 
     A method that fails raises an exception. The store is then *unavailable*: the system repeats the call with growing
     delays, and the actors wait for as long as it takes. After a failed `commit`, nobody knows whether it took effect: the

@@ -1,11 +1,13 @@
 """Python blocks in the README and in the documentation: programs print the documented output, and fragments are valid."""
 
 import ast
+import pkgutil
 import re
 from pathlib import Path
 
 import pytest
 
+import casty_trio
 from tests.docs.blocks import Block, blocks
 from tests.helpers.run_program import run_program
 
@@ -28,6 +30,54 @@ def test_program_prints_the_documented_output(block: Block, tmp_path: Path) -> N
 @pytest.mark.parametrize("block", FRAGMENTS, ids=str)
 def test_fragment_is_valid_python(block: Block) -> None:
     compile(block.code, str(block), "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT | ast.PyCF_ONLY_AST)
+
+
+def library_names(code: str) -> set[str]:
+    """The full names of what some code imports from the library, and of the attributes of these that it uses."""
+    nodes = list(ast.walk(ast.parse(code)))
+    imported = {"casty_trio": "casty_trio"}  # a fragment may leave out its imports
+    imported |= {name: f"casty_trio.{name}" for name in casty_trio.__all__}
+    names = set[str]()
+    for node in nodes:
+        if isinstance(node, ast.Import | ast.ImportFrom):
+            prefix = f"{node.module}." if isinstance(node, ast.ImportFrom) else ""
+            imported |= {each.asname or each.name: prefix + each.name for each in node.names}
+            names |= {prefix + each.name for each in node.names}
+    variables = {node.id for node in nodes if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)}
+    variables |= {node.arg for node in nodes if isinstance(node, ast.arg)}
+    for node in nodes:
+        if isinstance(node, ast.Attribute) and re.fullmatch(r"[\w.]+", path := ast.unparse(node)):
+            root, _, attributes = path.partition(".")
+            if root in imported and root not in variables:
+                names.add(f"{imported[root]}.{attributes}")
+    return {name for name in names if name.partition(".")[0] == "casty_trio"}
+
+
+def exists(name: str) -> bool:
+    try:
+        pkgutil.resolve_name(name)
+    except (AttributeError, ImportError):
+        return False
+    return True
+
+
+def test_imports_and_attributes_of_the_library_exist() -> None:
+    assert [f"{block}: {name}" for block in BLOCKS for name in library_names(block.code) if not exists(name)] == []
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "import casty_trio.missing",
+        "from casty_trio import Missing",
+        "from casty_trio import errors; errors.Missing",
+        "import casty_trio as casty; casty.Missing",
+        "await casty_trio.cluster.missing()",
+        "Behaviors.missing()",
+    ],
+)
+def test_missing_name_is_found(code: str) -> None:
+    assert not all(map(exists, library_names(code)))
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)

@@ -248,7 +248,9 @@ def test_adapter_uses_only_the_public_api_of_workflows() -> None:
     modules = {node.module or "" for node in imports}
     own = {name for name in modules if name.startswith("casty_trio.") and not name.startswith("casty_trio.pydantic_ai")}
     assert own == {
+        "casty_trio.cluster",
         "casty_trio.errors",
+        "casty_trio.workflows",
         "casty_trio._base.public_modules",
         "casty_trio._base.validation",
         "casty_trio._base.event_loop.loop_thread",

@@ -1,4 +1,4 @@
-"""The package uses only the public names of Trio, asyncio and anyio."""
+"""Only three modules of the package use private names of Trio, asyncio or anyio."""
 
 import ast
 from pathlib import Path
