@@ -14,18 +14,18 @@ class Row:
         title: the first cell.
         key: the name of the figure in the output of the programs. More is better only if it ends with ``per_s``.
         programs: the program for each column.
-        in_readme: whether the README shows the row, too.
     """
 
     title: str
     key: str
     programs: Mapping[str, str]
-    in_readme: bool = False
 
 
 LOCAL = {OURS: "local messages plain", "pykka": "pykka_local", "xoscar": "xoscar_actors local"}
 LOCAL_ASYNC = LOCAL | {OURS: "local messages async"}
 REMOTE = {OURS: "client", "xoscar": "xoscar_actors remote"}
+SAVINA = {OURS: "savina casty_trio plain", "bare Trio": "savina trio plain", "pykka": "savina pykka plain"}
+SAVINA_AWAIT = {column: program.replace("plain", "await") for column, program in SAVINA.items()}
 CALLS = {
     OURS: "calls_casty_trio postgres",
     "casty": "calls_casty postgres",
@@ -44,20 +44,32 @@ MONITORED = {OURS: "monitored_calls"}
 
 TABLES: Mapping[str, Sequence[Row]] = {
     "Actors in memory": (
-        Row("Tells per second in one process", "tell_per_s", LOCAL, in_readme=True),
+        Row("Tells per second in one process", "tell_per_s", LOCAL),
         Row("... with an async handler", "tell_per_s", LOCAL_ASYNC),
-        Row("Asks per second in one process", "ask_per_s", LOCAL, in_readme=True),
-        Row("... with an async handler", "ask_per_s", LOCAL_ASYNC, in_readme=True),
-        Row("Asks per second over TCP, 64 callers", "ask_64_per_s", REMOTE, in_readme=True),
+        Row("Asks per second in one process", "ask_per_s", LOCAL),
+        Row("... with an async handler", "ask_per_s", LOCAL_ASYNC),
+        Row("Asks per second over TCP, 64 callers", "ask_64_per_s", REMOTE),
         Row("... one caller", "ask_per_s", REMOTE),
         Row("Tells per second over TCP", "tell_per_s", REMOTE),
         Row("New actors per second", "spawn_per_s", SPAWNING),
         Row("Memory of an idle actor, in KiB", "kib_per_actor", SPAWNING),
     ),
+    "Patterns, per second": (
+        Row("Ping-pong: round trips between two actors", "ping_pong_per_s", SAVINA),
+        Row("... with `await`", "ping_pong_per_s", SAVINA_AWAIT),
+        Row("Ring: hops of one token among 100 actors", "ring_per_s", SAVINA),
+        Row("... with `await`", "ring_per_s", SAVINA_AWAIT),
+        Row("Fork-join: actors that start, handle a message and stop", "fork_join_per_s", SAVINA),
+        Row("... with `await`", "fork_join_per_s", SAVINA_AWAIT),
+        Row("Big: answered pings among 50 actors", "big_per_s", SAVINA),
+        Row("... with `await`", "big_per_s", SAVINA_AWAIT),
+        Row("Chameneos: meetings of 50 actors at one mailbox", "chameneos_per_s", SAVINA),
+        Row("... with `await`", "chameneos_per_s", SAVINA_AWAIT),
+    ),
     "Calls per second": (
-        Row("64 callers on 64 entities", "call_64_per_s", CALLS, in_readme=True),
-        Row("64 callers on one entity", "busy_call_per_s", CALLS, in_readme=True),
-        Row("One caller", "call_per_s", CALLS, in_readme=True),
+        Row("64 callers on 64 entities", "call_64_per_s", CALLS),
+        Row("64 callers on one entity", "busy_call_per_s", CALLS),
+        Row("One caller", "call_per_s", CALLS),
     ),
     "Calls per second with SQLite": (
         Row("64 callers on 64 entities", "call_64_per_s", SQLITE),
@@ -65,18 +77,18 @@ TABLES: Mapping[str, Sequence[Row]] = {
         Row("One caller", "call_per_s", SQLITE),
     ),
     "Workflows per second": (
-        Row("64 callers", "workflow_64_per_s", WORKFLOWS, in_readme=True),
-        Row("One caller", "workflow_per_s", WORKFLOWS, in_readme=True),
+        Row("64 callers", "workflow_64_per_s", WORKFLOWS),
+        Row("One caller", "workflow_per_s", WORKFLOWS),
     ),
     "Jobs": (
-        Row("Jobs per second", "jobs_per_s", QUEUES, in_readme=True),
-        Row("... plain `def`, with default settings", "jobs_per_s", PLAIN_JOBS, in_readme=True),
-        Row("Single starts per second", "starts_per_s", QUEUES, in_readme=True),
-        Row("Starts in bulk per second", "bulk_starts_per_s", QUEUES, in_readme=True),
+        Row("Jobs per second", "jobs_per_s", QUEUES),
+        Row("... plain `def`, with default settings", "jobs_per_s", PLAIN_JOBS),
+        Row("Single starts per second", "starts_per_s", QUEUES),
+        Row("Starts in bulk per second", "bulk_starts_per_s", QUEUES),
         Row("CPU time of all processes for a job, in ms", "cpu_ms", QUEUES),
         Row("From a start to its job in an idle queue, in ms", "latency_ms", QUEUES),
-        Row("Uneven jobs, times the ideal duration", "uneven_times", UNEVEN, in_readme=True),
-        Row("... if three workers join late", "joining_times", UNEVEN, in_readme=True),
+        Row("Uneven jobs, times the ideal duration", "uneven_times", UNEVEN),
+        Row("... if three workers join late", "joining_times", UNEVEN),
     ),
     "Calls per second, by kind": (
         Row("A method without `await`", "call_64_per_s", {OURS: CALLS[OURS]}),
@@ -89,6 +101,18 @@ TABLES: Mapping[str, Sequence[Row]] = {
         Row("With metrics and traces", "traces_per_s", MONITORED),
     ),
 }
+
+SUMMARY = (
+    Row("Tells in one process, plain handler", "tell_per_s", LOCAL),
+    Row("Asks in one process, async handler", "ask_per_s", LOCAL_ASYNC),
+    Row("Hops in a ring, handlers with `await`", "ring_per_s", SAVINA_AWAIT),
+    Row("Asks over TCP, 64 callers", "ask_64_per_s", REMOTE),
+    Row("Calls of one entity, 64 callers", "busy_call_per_s", CALLS),
+    Row("Calls of one entity, one caller", "call_per_s", CALLS),
+    Row("Workflows, 64 callers", "workflow_64_per_s", WORKFLOWS),
+    Row("Tiny jobs", "jobs_per_s", QUEUES),
+)
+"""The table of the README: rates from `TABLES`, also those in which we are behind."""
 
 ROWS = [row for rows in TABLES.values() for row in rows]
 PROGRAMS = list(dict.fromkeys(program for row in ROWS for program in row.programs.values()))

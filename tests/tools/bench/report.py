@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from statistics import median
 
-from tests.tools.bench.catalog import TABLES, Row
+from tests.tools.bench.catalog import OURS, SUMMARY, TABLES, Row
 from tests.tools.bench.results import Results
 from tests.tools.bench.runner import ROOT
 
@@ -42,15 +42,28 @@ def table(title: str, rows: Sequence[Row], results: Results, *, ranges: bool) ->
     for row in rows:
         texts = cells(row, results, ranges=ranges)
         lines.append([row.title, *(texts.get(column, DASH) for column in columns)])
+    return markdown(lines)
+
+
+def summary(rows: Sequence[Row], results: Results) -> str:
+    """A table of rates, with ours beside that of the fastest other framework."""
+    lines = [["Per second", OURS, "Best peer", "Its name"], ["---", "---:", "---:", "---"]]
+    for row in rows:
+        peers = [(median(figures), column) for column, figures in results.series(row).items() if column != OURS]
+        best = max(peers)[1] if peers else DASH
+        texts = cells(row, results, ranges=False)
+        lines.append([row.title, texts.get(OURS, DASH), texts.get(best, DASH), best])
+    return markdown(lines)
+
+
+def markdown(lines: Sequence[Sequence[str]]) -> str:
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
 
 def parts(page: Path, results: Results) -> dict[str, str]:
     """The generated texts of `README` or `PAGE`, by name."""
     if page == README:
-        chosen = {title: [row for row in rows if row.in_readme] for title, rows in TABLES.items()}
-        tables = [table(title, rows, results, ranges=False) for title, rows in chosen.items() if rows]
-        return {"comparison": "\n\n".join([*tables, results.conditions])}
+        return {"comparison": f"{summary(SUMMARY, results)}\n\n{results.conditions}"}
     texts = {title: table(title, rows, results, ranges=True) for title, rows in TABLES.items()}
     return texts | {"conditions": f"{results.conditions}\nThe packages were {results.versions}."}
 

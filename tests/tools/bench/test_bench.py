@@ -4,9 +4,12 @@ from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
+import trio
 
-from tests.tools.bench.catalog import PROGRAMS, Row
-from tests.tools.bench.report import DASH, PAGE, README, table, updated
+from tests.tools.bench.catalog import OURS, PROGRAMS, ROWS, SUMMARY, Row
+from tests.tools.bench.programs.savina.frameworks import FRAMEWORKS
+from tests.tools.bench.programs.savina.patterns import SIZES, Pattern, Spawn, Tell, ring
+from tests.tools.bench.report import DASH, PAGE, README, summary, table, updated
 from tests.tools.bench.results import PUBLISHED, Results, load, save
 from tests.tools.bench.runner import ProgramError, take_turns
 
@@ -32,6 +35,41 @@ def test_table_marks_the_best_median(key: str, expected: str) -> None:
     results = Results("", "", {"a": [{key: 900}, {key: 10}, {key: 20}], "b": [{key: 30}]})
     row = Row("work", key, {"A": "a", "B": "b", "C": "not measured"})
     assert table("title", [row], results, ranges=False).endswith(f"| work | {expected} | {DASH} |")
+
+
+@pytest.mark.parametrize(
+    ("rates", "expected"),
+    [
+        ({OURS: 40, "a": 20, "b": 30}, "**40** | 30 | b"),
+        ({OURS: 10, "a": 30, "b": 20}, "10 | **30** | a"),
+        ({}, f"{DASH} | {DASH} | {DASH}"),
+    ],
+    ids=["ahead", "behind", "not measured"],
+)
+def test_summary_has_ours_beside_the_best_peer(rates: dict[str, float], expected: str) -> None:
+    results = Results("", "", {program: [{"per_s": rate}] for program, rate in rates.items()})
+    row = Row("work", "per_s", {name: name for name in (OURS, "a", "b")})
+    assert summary([row], results).endswith(f"| work | {expected} |")
+
+
+def test_each_row_of_the_summary_is_in_a_full_table() -> None:
+    measured = [(row.key, row.programs) for row in ROWS]
+    assert [row.title for row in SUMMARY if (row.key, row.programs) not in measured] == []
+
+
+@pytest.mark.parametrize("yields", [False, True], ids=["plain", "await"])
+@pytest.mark.parametrize("framework", [OURS, "trio"])
+@pytest.mark.parametrize("pattern", SIZES)
+def test_pattern_passes_the_check_of_its_result(pattern: Pattern, framework: str, *, yields: bool) -> None:
+    assert trio.run(lambda: FRAMEWORKS[framework](pattern, 100, yields=yields)) > 0
+
+
+def test_pattern_with_a_wrong_result_fails() -> None:
+    def wrong(spawn: Spawn, report: Tell, hops: int) -> tuple[int, int]:
+        return ring(spawn, lambda number: report(number - 1), hops)
+
+    with pytest.raises(AssertionError, match="99 messages were handled, of 100"):
+        trio.run(lambda: FRAMEWORKS[OURS](wrong, 100, yields=False))
 
 
 def test_failed_program_does_not_stop_the_others() -> None:
