@@ -1,6 +1,6 @@
 """Measures one load on one queue: casty_trio, celery, procrastinate or pgqueuer.
 
-python -m tests.tools.bench.programs.queues QUEUE tuned [JOBS]      starts, a backlog and an idle queue; one worker with 50 slots
+python -m tests.tools.bench.programs.queues QUEUE tuned [JOBS]      starts, a backlog, an idle queue; a worker with 50 slots
 python -m tests.tools.bench.programs.queues QUEUE default [JOBS]    a backlog of plain functions, with default settings
 python -m tests.tools.bench.programs.queues QUEUE uneven            short and long jobs on four workers with two slots each
 """
