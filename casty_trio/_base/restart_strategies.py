@@ -95,6 +95,7 @@ class SupervisionStrategy:
 
     Parameters:
         max_restarts: number of restarts that are allowed within ``within`` seconds. One more stops the actor, or its group.
+            ``math.inf`` is no limit.
         within: length of the window, in seconds.
         backoff: delays before restarts. By default, there is none.
         decider: function that returns the `Directive` for an exception. By default, every exception causes a restart. It may
@@ -107,7 +108,7 @@ class SupervisionStrategy:
     shares_window: ClassVar[bool] = False
     """Whether the actors of a group count their restarts together."""
 
-    max_restarts: int = 3
+    max_restarts: float = 3
     within: float = 60.0
     backoff: Backoff | None = None
     decider: Decider | None = None
@@ -120,7 +121,7 @@ class SupervisionStrategy:
             setattr(cls, name, getattr(object, name))
 
     def __post_init__(self) -> None:
-        check_count("max_restarts", self.max_restarts, 0)
+        check_count("max_restarts", self.max_restarts, 0, math.inf)
         check_seconds("within", self.within, positive=True)
         check_instance("backoff", self.backoff, Backoff)
         if self.decider is not None and not callable(self.decider):
@@ -196,7 +197,8 @@ class RestartWindow:
             times.popleft()
         if len(times) >= strategy.max_restarts:
             return None
-        times.append(now)
+        if strategy.max_restarts < math.inf:  # otherwise, nothing would bound the list
+            times.append(now)
         if strategy.backoff is None:
             return 0.0
         forgiven_after = min(strategy.within, strategy.backoff.maximum)

@@ -579,19 +579,13 @@ def load_settings(values: Mapping[str, object], *, source: str = "settings", bas
     return replace(settings, **loaded)
 
 
-def merge_settings(settings: Settings | SettingsSection | None, **explicit: object) -> Settings:
-    """Merge the ``settings=`` argument of a constructor with sections that were passed as separate arguments.
-
-    Parameters:
-        settings: all sections, or only one; the defaults if None.
-        explicit: sections by name, which take precedence; None if not given.
+def merge_settings(settings: Settings | SettingsSection | None) -> Settings:
+    """Complete the ``settings=`` argument of a constructor with the defaults of the sections that it lacks.
 
     Raises:
         SettingsError: a value is of the wrong class.
 
     Examples:
-        >>> merge_settings(Settings.lan(), link=LinkSettings(), access=None).link == LinkSettings()
-        True
         >>> merge_settings(ClientSettings(buffer=100)).client.buffer
         100
     """
@@ -599,10 +593,6 @@ def merge_settings(settings: Settings | SettingsSection | None, **explicit: obje
         refuse("settings", settings, "Settings or one of its sections")
     sections = _section_classes()
     given: dict[str, Any] = {name: settings for name, section in sections.items() if isinstance(settings, section)}
-    for name, section in explicit.items():
-        check_instance(name, section, sections[name])
-        if section is not None:
-            given[name] = section
     return replace(settings if isinstance(settings, Settings) else Settings(), **given)
 
 

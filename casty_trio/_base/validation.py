@@ -10,6 +10,7 @@ import inspect
 import math
 import sys
 from collections.abc import Callable, Collection, Iterable
+from datetime import timedelta
 from functools import cache, partial
 from importlib import import_module
 from typing import Annotated, Any, Final, NoReturn, cast, get_origin, get_type_hints
@@ -56,6 +57,10 @@ def check_number(what: str, value: object, allowed: str, minimum: float, maximum
     """Check for an int or float from ``minimum`` to ``maximum``. ``allowed`` describes this range in the error message."""
     if not isinstance(value, int | float) or isinstance(value, bool) or not minimum <= value <= maximum:
         refuse(what, value, allowed)
+
+
+def as_seconds(time: float | timedelta) -> float:
+    return time.total_seconds() if isinstance(time, timedelta) else time
 
 
 def check_seconds(what: str, value: Any, *, positive: bool = False, finite: bool = False) -> None:

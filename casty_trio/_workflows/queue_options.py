@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from datetime import datetime
 
@@ -9,7 +10,7 @@ from casty_trio._base.validation import check_count, check_text, refuse
 from casty_trio._stores.state_store import MAX_KEY_BYTES, is_storable
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, init=False)
 class Queue:
     """Limits the number of workflows that run in the whole cluster. The others are stored, and take no memory.
 
@@ -18,7 +19,7 @@ class Queue:
     of their starts.
 
     Parameters:
-        limit: the number of workflows that run at the same time; None is no limit.
+        limit: the number of workflows that run at the same time; None or ``math.inf`` is no limit.
         limit_per_key: the same, for the workflows with one ``key=``. With it, each start needs a key.
         name: classes share a queue by its name. By default, the name of the workflow type.
 
@@ -33,6 +34,12 @@ class Queue:
     limit: int | None = None
     limit_per_key: int | None = None
     name: str | None = None
+
+    def __init__(self, *, limit: float | None = None, limit_per_key: float | None = None, name: str | None = None) -> None:
+        for field, value in ("limit", limit), ("limit_per_key", limit_per_key):
+            object.__setattr__(self, field, None if value == math.inf else value)
+        object.__setattr__(self, "name", name)
+        self.__post_init__()
 
     def __post_init__(self) -> None:
         check_limit("limit", self.limit)

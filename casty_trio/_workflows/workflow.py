@@ -13,14 +13,13 @@ from weakref import WeakKeyDictionary
 from msgspec.structs import replace
 
 from casty_trio._base.recurrence import Cron, Every
-from casty_trio._base.validation import refuse
+from casty_trio._base.validation import as_seconds, refuse
 from casty_trio._durable.entities.class_options import inherit_options
 from casty_trio._durable.entities.entity import Entity
 from casty_trio._workflows.context import WorkflowContext, current_context
 from casty_trio._workflows.loop.workflow_loop import CancelledError, LoopMistake
 from casty_trio._workflows.queue_options import Queue
 from casty_trio._workflows.steps.attempts import current_step
-from casty_trio._workflows.steps.decorator import as_seconds
 from casty_trio._workflows.workflow_options import WorkflowOptions
 from casty_trio.errors import UsageError
 

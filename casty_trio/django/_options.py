@@ -6,10 +6,10 @@ from collections.abc import Collection, Mapping
 from typing import Any, Final, NamedTuple
 
 from casty_trio._base.restart_strategies import Backoff
-from casty_trio._base.validation import check_count, check_given, check_seconds
+from casty_trio._base.validation import as_seconds, check_count, check_given, check_seconds
 from casty_trio._workflows.queue_options import Queue
 from casty_trio._workflows.records import MAX_HISTORY
-from casty_trio._workflows.steps.decorator import FOR_A_DAY, as_seconds
+from casty_trio._workflows.steps.decorator import FOR_A_DAY
 from casty_trio._workflows.workflow_options import WorkflowOptions
 from casty_trio.errors import SettingsError
 
@@ -47,5 +47,5 @@ def read_options(queues: Collection[str], given: Mapping[str, Any]) -> TaskOptio
     names = sorted(queues or {"default", *limits}, key=lambda name: (name != "default", name))
     for name in limits.keys() - names:
         raise SettingsError(f"LIMITS names the queue {name!r}: add it to QUEUES")
-    declared = tuple(Queue(limits.get(name), name=name) for name in names)
+    declared = tuple(Queue(limit=limits.get(name), name=name) for name in names)
     return TaskOptions(options["ATTEMPTS"], options["BACKOFF"], options["TIMEOUT"], options["RETENTION"], declared)

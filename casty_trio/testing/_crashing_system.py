@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from casty_trio._actors.asks.idempotency_keys import AskKey, KeyedMessage
 from casty_trio._base.interfaces.workflow_handle import UNDER_WAY, WorkflowInfo
 from casty_trio._base.refs.ref import ActorRef
-from casty_trio._base.validation import check_callable, check_seconds
+from casty_trio._base.validation import as_seconds, check_callable, check_seconds
 from casty_trio._durable.entities.entity_type import EntityType
 from casty_trio._durable.entities.gateway import EntityGateway
 from casty_trio._durable.entities.options import EntityBase, options_of as entity_options_of
@@ -34,7 +34,6 @@ from casty_trio._workflows.handles.requests import (
     RunReply,
     RunRequest,
 )
-from casty_trio._workflows.steps.decorator import as_seconds
 from casty_trio._workflows.workflow import Servable, is_workflow, options_of
 from casty_trio.errors import SystemClosedError, UsageError, WaitTimeoutError
 from casty_trio.testing._crashing_node import CrashingNode, CrashingStore, RunRecord

@@ -14,7 +14,7 @@ import math
 import random
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from types import TracebackType
@@ -138,7 +138,7 @@ class TestSystem(ClusteredActorSystem):
         self._outboxes: list[Outbox] = []
         self._reading_outbox = anyio.Lock()  # while rows are taken, neither database has them
         if not isinstance(settings, Settings | WorkflowSettings):
-            settings = merge_settings(settings, workflows=WorkflowSettings(stop_timeout=STOP_TIMEOUT))
+            settings = replace(merge_settings(settings), workflows=WorkflowSettings(stop_timeout=STOP_TIMEOUT))
         env = self._new_env()
         super().__init__(
             name, LOOPBACK, PORT, name, messages=messages, converter=converter, settings=settings, env=env, store=self.store

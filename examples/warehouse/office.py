@@ -36,7 +36,7 @@ def watch(ref: ActorRef[StockMessage], ended: anyio.Event) -> Behavior[str]:
 async def main(folder: Path, port: int) -> None:
     config = tls.Config.from_paths(folder / "office.pem", folder / "ca.pem", folder / "office.key")
     link = LinkSettings(gone_after=1.0)  # seconds until a node that cannot be reached counts as gone
-    async with ClusteredActorSystem(SYSTEM, "127.0.0.1", 0, "office", tls=config, link=link) as system:
+    async with ClusteredActorSystem(SYSTEM, "127.0.0.1", 0, "office", tls=config, settings=link) as system:
         stock: ActorRef[StockMessage] = system.resolve(f"casty://{SYSTEM}@127.0.0.1:{port}/stock")
         guard: ActorRef[StockMessage] = system.resolve(f"casty://{SYSTEM}@127.0.0.1:{port}/guard")
         closed, lost = anyio.Event(), anyio.Event()

@@ -291,7 +291,7 @@ def test_node_keeps_its_connections_until_the_last_phase() -> None:
             link = LinkSettings(keep_alive=1.0)
             name = f"node-{number}"
             return ClusteredActorSystem(
-                "shop", name, 4000, name, messages=[str], insecure=True, link=link, env=sim.env(name)
+                "shop", name, 4000, name, messages=[str], insecure=True, settings=link, env=sim.env(name)
             )
 
         log: Log = []

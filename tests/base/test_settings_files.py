@@ -15,7 +15,7 @@ import pytest
 import casty_trio
 from casty_trio import ActorSystem, ClusterClient, ClusteredActorSystem, Settings
 from casty_trio._actors.diagnostics.watchdog import CLUSTERED_LIMIT
-from casty_trio._base.settings import load_settings, merge_settings
+from casty_trio._base.settings import load_settings
 from casty_trio.errors import SettingsError
 from casty_trio.settings import AccessSettings, ActorSettings, ClientSettings, LinkSettings
 from tests.helpers.internals import node_of, runtime_of
@@ -165,14 +165,12 @@ def test_presets_have_shorter_timeouts_than_the_defaults() -> None:
     assert Settings.local().actors.grace < DEFAULTS.actors.grace
 
 
-def test_section_argument_overrides_settings_argument() -> None:
-    """L14: the other sections are those of ``settings=``."""
-    lan, link, access = Settings.lan(), LinkSettings(keep_alive=0.5), AccessSettings(max_connections=3)
-    system = node(settings=lan, link=link)
+def test_node_uses_each_section_of_its_settings() -> None:
+    """L14."""
+    given = Settings(ActorSettings(batch=3), link=LinkSettings(keep_alive=0.5), access=AccessSettings(max_connections=3))
+    system = node(settings=given)
     used = node_of(system).link_settings, runtime_of(system).settings, node_of(system).admission.settings
-    assert used == (link, lan.actors, lan.access)
-    system = node(settings=lan, access=access)
-    assert (node_of(system).link_settings, node_of(system).admission.settings) == (lan.link, access)
+    assert used == (given.link, given.actors, given.access)
     assert runtime_of(node()).all_settings == DEFAULTS
 
 
@@ -182,7 +180,6 @@ def test_settings_may_be_a_single_section() -> None:
     assert runtime_of(ActorSystem(settings=actors)).all_settings == Settings(actors)
     assert runtime_of(ActorSystem(settings=Settings(actors))).all_settings == Settings(actors)
     assert runtime_of(ActorSystem()).all_settings == DEFAULTS
-    assert merge_settings(client, link=LinkSettings(queue=2**23)) == Settings(client=client, link=LinkSettings(queue=2**23))
     assert ClusterClient([("127.0.0.1", 1)], "shop", settings=client)._parts.runtime.settings == Settings(client=client)
 
 
@@ -191,5 +188,3 @@ def test_section_of_another_class_raises_an_error() -> None:
     wrong: Any = LinkSettings()
     with pytest.raises(SettingsError, match=r"Settings\.actors must be of class .*ActorSettings"):
         Settings(actors=wrong)
-    with pytest.raises(SettingsError, match=r"access must be of class .*AccessSettings"):
-        merge_settings(None, access=wrong)

@@ -44,7 +44,7 @@ def run(store: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.Monk
 @asynccontextmanager
 async def office(store: str, *classes: type, operate: bool = True) -> AsyncGenerator[ClusteredActorSystem]:
     access = AccessSettings(client_inspect=True, client_operate=operate)
-    async with ClusteredActorSystem("office", store=store, access=access) as system:
+    async with ClusteredActorSystem("office", store=store, settings=access) as system:
         for cls in classes:
             system.serve(cls)
         yield system

@@ -101,7 +101,7 @@ def test_narrow_table_cuts_long_cells_and_then_leaves_out_its_last_columns() -> 
 
 @asynccontextmanager
 async def open_node(store: Path, node_id: str, access: AccessSettings) -> AsyncGenerator[ClusteredActorSystem]:
-    async with ClusteredActorSystem("shop", node_id=node_id, store=store, access=access) as system:
+    async with ClusteredActorSystem("shop", node_id=node_id, store=store, settings=access) as system:
         system.serve(Oven)
         yield system
 

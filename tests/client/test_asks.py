@@ -519,7 +519,7 @@ def test_full_link_queue_drops_tells_and_delays_asks() -> None:
         sim.network.set_conditions(Conditions())
         assert len(await client.ask(carts, entity_request("a", GetAll), timeout=math.inf)) == 41 - dropped
 
-    run_node_and_client(scenario, client={"link": small_link()})
+    run_node_and_client(scenario, client={"settings": small_link()})
 
 
 def test_concurrent_asks_get_their_own_replies() -> None:

@@ -64,9 +64,9 @@ class Unknown(msgspec.Struct, frozen=True):
 
 def with_oracle(program: Any, **link: int) -> None:
     async def scenario(sim: Simulation) -> None:
-        async with make_node(sim, link=small_link()) as node:
+        async with make_node(sim, settings=small_link()) as node:
             node.spawn(Behaviors.sharded(oracle, num_shards=10), "oracle")
-            async with make_client(sim, link=small_link(**link)) as client:
+            async with make_client(sim, settings=small_link(**link)) as client:
                 await program(sim, node, client, client.entity_ref("oracle", num_shards=10))
 
     simulate(scenario, 1)
@@ -125,7 +125,7 @@ def test_unencodable_message_raises_at_the_sender(message: Any, error: type[Exce
         async with trio.open_nursery() as nursery:
             host = Host(sim, nursery)
             await host.start()
-            async with make_client(sim, link=small_link()) as client:
+            async with make_client(sim, settings=small_link()) as client:
                 carts: Any = carts_of(client)
                 if not connected:
                     await host.stop()

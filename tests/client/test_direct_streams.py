@@ -200,7 +200,7 @@ def test_send_waits_for_room_in_a_direct_stream() -> None:
         assert await client.ask(desks, to_entity("a", Notes), timeout=60) == tuple(range(1_500))
         assert client.statistics().streams == 1
 
-    with_two_nodes(program, [1] * SHARDS, link=small_link())
+    with_two_nodes(program, [1] * SHARDS, settings=small_link())
 
 
 @pytest.mark.parametrize("how", ["tell", "send"])
@@ -231,7 +231,7 @@ def test_unwritten_messages_of_a_broken_stream_go_through_the_contact(how: str) 
         assert after == list(range(after[0], 1_500))
         assert client.statistics().dropped == 0
 
-    with_two_nodes(program, [1] * SHARDS, link=small_link())
+    with_two_nodes(program, [1] * SHARDS, settings=small_link())
 
 
 @pytest.mark.parametrize("lost", ["node-1", "node-2"])
@@ -368,7 +368,7 @@ def test_unopened_stream_queues_a_limited_number_of_messages() -> None:
         assert 0 < dropped < 1_500
         assert await client.ask(desks, to_entity("a", Notes)) == tuple(range(2_000 - dropped))
 
-    with_two_nodes(program, [1] * SHARDS, link=small_link())
+    with_two_nodes(program, [1] * SHARDS, settings=small_link())
 
 
 def test_senders_wait_for_room_in_a_stream_that_is_being_opened() -> None:
@@ -381,7 +381,7 @@ def test_senders_wait_for_room_in_a_stream_that_is_being_opened() -> None:
             sim.network.set_conditions(Conditions(), between=("client-1", "node-2"))
         assert sorted(await client.ask(desks, to_entity("a", Notes))) == list(range(2_000))
 
-    with_two_nodes(program, [1] * SHARDS, link=small_link())
+    with_two_nodes(program, [1] * SHARDS, settings=small_link())
 
 
 def test_waiting_senders_continue_when_the_stream_breaks() -> None:
@@ -397,7 +397,7 @@ def test_waiting_senders_continue_when_the_stream_breaks() -> None:
         assert 900 < len(notes) < 1_000  # the others were written before the break
         assert client.statistics().dropped == 0
 
-    with_two_nodes(program, [1] * SHARDS, link=small_link())
+    with_two_nodes(program, [1] * SHARDS, settings=small_link())
 
 
 def test_client_continues_when_another_node_refuses_it() -> None:

@@ -89,7 +89,7 @@ def test_connecting_to_a_silent_peer_fails_at_the_deadline(listener: str) -> Non
         async def program() -> None:
             before = trio.current_time()
             with pytest.raises(ConnectError):
-                async with make_client(sim, connect_timeout=8.0, link=LinkSettings(handshake_timeout=3.0)):
+                async with make_client(sim, connect_timeout=8.0, settings=LinkSettings(handshake_timeout=3.0)):
                     pytest.fail("the client connected")
             assert 8.0 <= trio.current_time() - before < 8.2
 

@@ -72,9 +72,9 @@ def test_ten_thousand_messages_arrive_in_order(kind: str, seed: int) -> None:
 
     async def scenario(sim: Simulation) -> None:
         link = small_link(queue=8 * 1024 * 1024)
-        async with make_node(sim, link=link) as node:
+        async with make_node(sim, settings=link) as node:
             node.spawn(Behaviors.sharded(counter, num_shards=SHARDS), "counter")
-            async with make_client(sim, link=link) as client, trio.open_nursery() as nursery:
+            async with make_client(sim, settings=link) as client, trio.open_nursery() as nursery:
                 ref: ActorRef[ShardEnvelope[Numbered]] = client.entity_ref("counter", num_shards=SHARDS)
                 rng = sim.rng("order")
 
@@ -132,9 +132,9 @@ def test_largest_message_arrives_and_a_larger_one_raises() -> None:
 
     async def scenario(sim: Simulation) -> None:
         link = small_link()
-        async with make_node(sim, link=link) as node:
+        async with make_node(sim, settings=link) as node:
             open_shop(node)
-            async with make_client(sim, link=link) as client:
+            async with make_client(sim, settings=link) as client:
                 carts = carts_of(client)
                 size = largest(client, carts)
                 sizes = [0, 1, 900, 1_000, 1_100, 5_000, size - 1, size]
@@ -155,7 +155,7 @@ def test_smaller_size_limit_of_client_and_node_applies() -> None:
     """W4: to messages and to replies."""
 
     async def scenario(sim: Simulation) -> None:
-        async with make_node(sim, link=small_link()) as node:
+        async with make_node(sim, settings=small_link()) as node:
             open_shop(node)
             async with make_client(sim) as client:
                 carts = carts_of(client)
@@ -174,7 +174,7 @@ async def test_large_messages_arrive_in_order_over_tcp() -> None:
     async with ClusteredActorSystem(NAME, "127.0.0.1", 0, "node-1") as node:
         open_shop(node)
         contact = ("127.0.0.1", node.address.port or 0)
-        async with ClusterClient([contact], NAME, link=settings, connect_timeout=60) as client:
+        async with ClusterClient([contact], NAME, settings=settings, connect_timeout=60) as client:
             carts: Carts = client.entity_ref("cart", num_shards=SHARDS)
             size = largest(client, carts)
             for number in range(10):

@@ -180,7 +180,7 @@ def test_senders_that_wait_reach_a_cluster_with_another_number_of_shards() -> No
             hosts = [Host(sim, nursery, number, seed_nodes=seeds, required_quorum=number) for number in (1, 2)]
             systems = [await host.start() for host in hosts]
             await systems[0].wait_for(2)
-            async with make_client(sim, link=small_link()) as client:
+            async with make_client(sim, settings=small_link()) as client:
                 carts = carts_of(client)
                 while not (ids := [each for each in "abcdefgh" if home_of(systems[0], each) == "node-2"]):  # noqa: ASYNC110
                     await trio.sleep(0.1)
@@ -280,7 +280,7 @@ def test_buffer_is_also_limited_in_bytes() -> None:
         await wait_for_connections(client, 2)
         assert await client.ask(carts, entity_request("a", GetAll)) == tuple(range(4_000 + dropped, 4_050))
 
-    with_host(program, link=small_link())
+    with_host(program, settings=small_link())
 
 
 def test_messages_keep_their_order_across_reconnects() -> None:

@@ -106,7 +106,7 @@ async def test_every_client_gets_its_own_replies_over_tcp(count: int) -> None:
         open_shop(node)
         contact = ("127.0.0.1", node.address.port or 0)
         settings = LinkSettings(handshake_timeout=60)  # the machine may be busy
-        clients = [lambda: ClusterClient([contact], NAME, link=settings, connect_timeout=60) for _ in range(count)]
+        clients = [lambda: ClusterClient([contact], NAME, settings=settings, connect_timeout=60) for _ in range(count)]
         sums = await run_clients(clients)
         assert sums == [expected(number) for number in range(count)]
         assert node.report().dead_letters == 0

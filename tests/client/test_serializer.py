@@ -61,9 +61,9 @@ def doubled(on_node: MoneySerializer, on_client: MoneySerializer) -> int:
     found = list[int]()
 
     async def scenario(sim: Simulation) -> None:
-        async with make_node(sim, converter=as_converter(on_node), link=small_link()) as node:
+        async with make_node(sim, converter=as_converter(on_node), settings=small_link()) as node:
             node.spawn(Behaviors.sharded(bank, num_shards=3), "bank")
-            async with make_client(sim, serializer=on_client, link=small_link()) as client:
+            async with make_client(sim, serializer=on_client, settings=small_link()) as client:
                 banks: ActorRef[ShardEnvelope[Double]] = client.entity_ref("bank", num_shards=3)
                 money: Money = await client.ask(banks, double)
                 found.append(money.cents)

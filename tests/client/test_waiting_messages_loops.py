@@ -150,14 +150,14 @@ def test_later_messages_do_not_overtake_an_ask_that_waits_for_room() -> None:
             await carts.send(ShardEnvelope("a", Put(2)))
             assert await client.ask(carts, entity_request("a", GetAll)) == (15_000, 1, 2)
 
-    run_node_and_client(scenario, client={"link": small_link()})
+    run_node_and_client(scenario, client={"settings": small_link()})
 
 
 def test_leaving_client_writes_the_tells_behind_a_cancelled_ask() -> None:
     async def scenario(sim: Simulation) -> None:
         async with make_node(sim) as node:
             carts = open_shop(node)
-            async with make_client(sim, link=small_link(close_timeout=5)) as client, waiting_ask(sim, client):
+            async with make_client(sim, settings=small_link(close_timeout=5)) as client, waiting_ask(sim, client):
                 carts_of(client).tell(ShardEnvelope("a", Put(1)))
                 sim.network.set_conditions(Conditions())
             await trio.sleep(5)

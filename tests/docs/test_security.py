@@ -247,7 +247,7 @@ async def two_nodes(
 ) -> AsyncGenerator[tuple[ClusteredActorSystem, ClusteredActorSystem]]:
     settings = AccessSettings(client_inspect=("support",), client_operate=("operator",), **access)
     async with cluster(
-        sim, store=MemoryStore(), tls=certificate, insecure=False, access=settings, messages=[Knock]
+        sim, store=MemoryStore(), tls=certificate, insecure=False, settings=settings, messages=[Knock]
     ) as nodes:
         await nodes.form("n1", "n2")
         n1 = nodes.systems["n1"]

@@ -256,11 +256,10 @@ def systems() -> Iterator[Row]:
         yield "settings", keyword(make, "settings"), "Settings or one of its sections", [*of_class("")[1], Mailbox()]
         yield "env", keyword(make, "env"), *of_class("casty_trio.Env")
     for make in (node, client):
-        yield "link", keyword(make, "link"), *of_class("casty_trio.settings.LinkSettings")
         yield "tls", keyword(make, "tls"), *of_class("casty_trio.tls.Config")
         yield "converter", keyword(make, "converter"), *of_class("cattrs.converters.Converter")
         yield "messages", keyword(make, "messages"), "an iterable of message types", [1, str, "x", b"x"]
-    yield "access", keyword(node, "access"), *of_class("casty_trio.settings.AccessSettings")
+    yield "converter", keyword(ActorSystem, "converter"), *of_class("cattrs.converters.Converter")
     yield "port", keyword(node, "port"), *PORT
     for name, (allowed, bad) in {"host": HOST, "bind_host": HOST, "bind_port": PORT}.items():
         yield name, keyword(node, name), allowed, [each for each in bad if each is not None]

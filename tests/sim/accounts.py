@@ -314,7 +314,9 @@ def accounts(bench: Bench, *, rate: float = 2.5, **more: Any) -> NodeProgram:
     options = {"seed_nodes": [(name, PORT) for name in bench.names], **more}
 
     async def node(env: SimulatedEnv, name: str) -> None:
-        system = ClusteredActorSystem("bank", name, PORT, name, link=link, insecure=True, env=env, store=store, **options)
+        system = ClusteredActorSystem(
+            "bank", name, PORT, name, settings=link, insecure=True, env=env, store=store, **options
+        )
         async with system:
             life = bench.observer.attach(name, system)
             async with traffic.on(system, life):

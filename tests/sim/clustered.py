@@ -283,7 +283,7 @@ def clustered(bench: Bench, *, complete: bool = False, **more: Any) -> NodeProgr
             name,
             seed_nodes=seeds,
             messages=(*MESSAGES, Item, Tally),
-            link=link,
+            settings=link,
             insecure=True,
             env=env,
             check_serialization=False,

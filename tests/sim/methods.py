@@ -238,7 +238,7 @@ def nodes_and_client(
     async def node(env: SimulatedEnv, name: str) -> None:
         store = StoreConnection(server, name)
         system = server.systems[name] = ClusteredActorSystem(
-            "shop", name, PORT, name, env=env, store=store, link=link, insecure=True
+            "shop", name, PORT, name, env=env, store=store, settings=link, insecure=True
         )
         async with system:
             bench.observer.attach(name, system)
@@ -248,7 +248,7 @@ def nodes_and_client(
 
     async def client(env: SimulatedEnv, name: str) -> None:
         contact_points = [(each, PORT) for each in nodes]
-        async with ClusterClient(contact_points, "shop", env=env, link=link) as access, load(access, name):
+        async with ClusterClient(contact_points, "shop", env=env, settings=link) as access, load(access, name):
             await bench.told_to_leave(name)
 
     return lambda env, name: (client if name == client_host else node)(env, name)

@@ -160,7 +160,14 @@ def projections(bench: Bench) -> NodeProgram:
     async def node(env: SimulatedEnv, name: str) -> None:
         store = StoreConnection(server, name)
         system = server.systems[name] = ClusteredActorSystem(
-            "ledger", name, PORT, name, env=env, store=store, link=link, settings=SETTINGS, insecure=True
+            "ledger",
+            name,
+            PORT,
+            name,
+            env=env,
+            store=store,
+            settings=replace(SETTINGS, link=link),
+            insecure=True,
         )
         async with system:
             life = bench.observer.attach(name, system)

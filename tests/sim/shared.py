@@ -167,7 +167,7 @@ def shared(bench: Bench) -> NodeProgram:
 
     async def node(env: SimulatedEnv, name: str) -> None:
         system = ClusteredActorSystem(
-            "shared", name, PORT, name, seed_nodes=seeds, link=link, insecure=True, env=env, store=numbers.store
+            "shared", name, PORT, name, seed_nodes=seeds, settings=link, insecure=True, env=env, store=numbers.store
         )
         if not keeps_changes:  # nodes then send each other all entries, in many parts
             system._cluster.data.replicator.part_size, system._cluster.data._replica.kept = 200, 1_000

@@ -151,7 +151,7 @@ def echoes(bench: Bench, **more: Any) -> NodeProgram:
             await ping(system, bench.sim.rng("pings").choice(OWNERS))
 
     async def node(env: SimulatedEnv, name: str) -> None:
-        system = ClusteredActorSystem("echo", name, PORT, name, link=link, insecure=True, env=env, **options)
+        system = ClusteredActorSystem("echo", name, PORT, name, settings=link, insecure=True, env=env, **options)
         async with system, trio.open_nursery() as nursery:
             bench.observer.attach(name, system)
             system.spawn(Behaviors.sharded(echo, num_shards=12), "echo")

@@ -278,7 +278,7 @@ def stored_members(bench: Bench, *, rate: float = 0.3) -> NodeProgram:
     async def node(env: SimulatedEnv, name: str) -> None:
         store = StoreConnection(server, name)
         system = server.systems[name] = ClusteredActorSystem(
-            "bank", name, PORT, name, env=env, store=store, link=link, insecure=True
+            "bank", name, PORT, name, env=env, store=store, settings=link, insecure=True
         )
         async with system, traffic.on(system, observer.attach(name, system)):
             await bench.told_to_leave(name)

@@ -66,7 +66,7 @@ class Workload:
         rng = self.sim.rng("node")
         for run in range(6):
             with trio.CancelScope() as scope:
-                settings: dict[str, Any] = {"link": small_link(), "env": self.sim.env("node-1"), "insecure": True}
+                settings: dict[str, Any] = {"settings": small_link(), "env": self.sim.env("node-1"), "insecure": True}
                 async with ClusteredActorSystem(NAME, "node-1", PORT, "node-1", **settings) as system:
                     system.spawn(Behaviors.sharded(self.entity, num_shards=7), "witness")
                     await trio.sleep(rng.uniform(0.5, 5) if run < 5 else 60)
@@ -80,7 +80,7 @@ class Workload:
         """Send messages and asks for 30 s."""
         rng = self.sim.rng(f"client {sender}")
         number = 0
-        async with make_client(self.sim, sender, connect_timeout=60, link=small_link()) as client:
+        async with make_client(self.sim, sender, connect_timeout=60, settings=small_link()) as client:
             ref: ActorRef[ShardEnvelope[Any]] = client.entity_ref("witness", num_shards=7)
             async with trio.open_nursery() as nursery:
                 while trio.current_time() < 30:

@@ -30,7 +30,7 @@ def links(bench: Bench) -> NodeProgram:
 
     async def node(env: SimulatedEnv, name: str) -> None:
         system = ClusteredActorSystem(
-            "bench", name, PORT, name, messages=MESSAGES, link=link, insecure=True, env=env, check_serialization=False
+            "bench", name, PORT, name, messages=MESSAGES, settings=link, insecure=True, env=env, check_serialization=False
         )
         async with system:
             await traffic.run(system, name)

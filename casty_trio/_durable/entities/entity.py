@@ -30,9 +30,9 @@ class Entity(EntityBase[S]):
     Other Parameters:
         name: the name of the type in the cluster and in the store. By default, the name of the class.
         index: the fields of the state by which ``find`` can search.
-        timeout: seconds after which a method is cancelled; 30 by default.
+        timeout: seconds, or a `timedelta`, after which a method is cancelled; 30 by default.
         passivation: when idle entities are removed from memory; by default after two minutes.
-        event_retention: seconds for which events are kept; by default for ever.
+        event_retention: seconds, or a `timedelta`, for which events are kept; by default for ever.
         num_shards: the number of groups in which the entities move between nodes; 100 by default.
         role: only nodes with this role run the entities.
         mailbox: limits the calls that wait for one entity.

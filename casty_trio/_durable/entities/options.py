@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
+from datetime import timedelta
 from typing import Any, Final, Generic, TypedDict, TypeVar
 from weakref import WeakKeyDictionary
 
@@ -15,6 +16,7 @@ from casty_trio._base.refs.address import check_name
 from casty_trio._base.refs.entity import Passivation
 from casty_trio._base.validation import (
     MAX_SHARDS,
+    as_seconds,
     check_count,
     check_flag,
     check_instance,
@@ -61,9 +63,9 @@ class EntityKeywords(TypedDict, total=False):
 
     name: str
     index: Iterable[str]
-    timeout: float
+    timeout: float | timedelta
     passivation: Passivation
-    event_retention: float
+    event_retention: float | timedelta
     num_shards: int
     role: str | None
     mailbox: Mailbox | None
@@ -81,6 +83,8 @@ class EntityBase(Generic[S]):
 def set_options(cls: type, keywords: EntityKeywords) -> None:
     """Check the keywords of a new entity class, and combine them with the inherited ones."""
     given: dict[str, Any] = {**keywords}
+    for name in given.keys() & {"timeout", "event_retention"}:
+        given[name] = as_seconds(given[name])
     if "index" in given:
         fields: object = given["index"]
         if isinstance(fields, str) or not isinstance(fields, Iterable):

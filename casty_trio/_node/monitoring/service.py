@@ -126,7 +126,7 @@ class InspectionService:
             verb = "operate" if is_action else "inspect"
             raise RequestRefusedError(
                 f"this client may not {verb} the cluster: start the nodes with --client-{verb}, or in a program with "
-                f"ClusteredActorSystem(..., access=AccessSettings(client_{verb}=True)). To allow only some clients, give "
+                f"ClusteredActorSystem(..., settings=AccessSettings(client_{verb}=True)). To allow only some clients, give "
                 "the names of their certificates"
             )
 

@@ -18,6 +18,7 @@ from casty_trio._base.env import Env, default_env
 from casty_trio._base.failure_guards import fail_on_exit
 from casty_trio._base.restart_strategies import Backoff
 from casty_trio._base.validation import (
+    as_seconds,
     check_callable,
     check_count,
     check_flag,
@@ -269,10 +270,6 @@ def step_of(member: object) -> StepDefinition | None:
 
 def is_async(function: Callable[..., object]) -> bool:
     return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(inspect.unwrap(function))
-
-
-def as_seconds(time: float | timedelta) -> float:
-    return time.total_seconds() if isinstance(time, timedelta) else time
 
 
 class StepCodecs:

@@ -394,7 +394,7 @@ def test_member_list_too_large_to_send_does_not_end_the_sender(caplog: pytest.Lo
 
     async def scenario(sim: Simulation) -> None:
         link = LinkSettings(max_frame=1_024, max_message=1_024, queue=8_192)
-        async with cluster(sim, link=link) as nodes:
+        async with cluster(sim, settings=link) as nodes:
             nodes.start("n1", roles=["r" * 60 + str(number) for number in range(10)])
             await nodes.wait_formed("n1")
             nodes.start("n2", roles=["s" * 60 + str(number) for number in range(10)])

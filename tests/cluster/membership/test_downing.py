@@ -121,7 +121,7 @@ def test_paused_node_of_two_ends_although_the_lease_has_expired() -> None:
     link = LinkSettings(keep_alive=1.0, dead_after=3.0)
 
     async def scenario(sim: Simulation) -> None:
-        async with cluster(sim, "n1", "n2", downing=KeepLease(ExpiringLease()), link=link) as nodes:
+        async with cluster(sim, "n1", "n2", downing=KeepLease(ExpiringLease()), settings=link) as nodes:
             await nodes.form("n1", "n2")
             sim.host("n2").pause()
             await trio.sleep(60)

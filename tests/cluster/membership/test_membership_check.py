@@ -252,7 +252,7 @@ def test_node_that_may_have_been_removed_admits_no_members() -> None:
     link = LinkSettings(keep_alive=1.0, dead_after=3.0)  # so the message that it was removed finds no connection
 
     async def scenario(sim: Simulation) -> None:
-        async with cluster(sim, "n1", "n2", "n3", link=link) as nodes:
+        async with cluster(sim, "n1", "n2", "n3", settings=link) as nodes:
             await nodes.form("n1", "n2", "n3")
             sim.host("n1").pause()
             nodes.split(["n1"], ["n2", "n3"])

@@ -383,7 +383,7 @@ def test_client_above_its_limit_of_topics_gets_an_error_and_harms_nobody() -> No
                 assert await can_follow(other, "rooms/3")
         assert await can_follow(client, "rooms/3")
 
-    with_client(program, on_start=register_rooms, access=AccessSettings(client_topics=2))
+    with_client(program, on_start=register_rooms, settings=AccessSettings(client_topics=2))
 
 
 # --- Publishers -------------------------------------------------------------------------------------------------------

@@ -240,7 +240,7 @@ def test_messages_that_a_full_connection_drops_are_counted(publisher: str) -> No
             assert isinstance(taken[-1], Lagged)
             assert sum(each.count or 0 if isinstance(each, Lagged) else 1 for each in taken) == 1_000
 
-    with_client(program, link=SMALL_QUEUE)
+    with_client(program, settings=SMALL_QUEUE)
 
 
 def test_count_of_dropped_messages_stands_before_the_next_message() -> None:
@@ -252,7 +252,7 @@ def test_count_of_dropped_messages_stands_before_the_next_message() -> None:
             *first, gap, last = await take(prices)
             assert (first, gap, last) == ([*range(len(first))], Lagged(1_000 - len(first)), 1_000)
 
-    with_client(program, link=SMALL_QUEUE)
+    with_client(program, settings=SMALL_QUEUE)
 
 
 def test_subscriptions_wait_for_room_on_a_full_connection() -> None:
@@ -272,7 +272,7 @@ def test_subscriptions_wait_for_room_on_a_full_connection() -> None:
             await trio.sleep(0.5)
             nodes.heal(["n1"], ["n2"])
 
-    with_client(program, link=SMALL_QUEUE)
+    with_client(program, settings=SMALL_QUEUE)
 
 
 def test_message_that_the_client_cannot_decode_is_counted() -> None:
@@ -362,7 +362,7 @@ def test_follower_that_reloads_at_each_lagged_misses_nothing(seed: int) -> None:
         system.client_receptionist().register_topic(NUMBERS)
 
     async def scenario(sim: Simulation) -> None:
-        async with cluster(sim, *NODES, on_start=on_start, link=SMALL_QUEUE, on_downed="rejoin") as nodes:
+        async with cluster(sim, *NODES, on_start=on_start, settings=SMALL_QUEUE, on_downed="rejoin") as nodes:
             await nodes.form(*NODES)
             async with trio.open_nursery() as following:
                 async with trio.open_nursery() as publishing:

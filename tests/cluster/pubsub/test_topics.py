@@ -217,7 +217,7 @@ def test_burst_of_publications_to_many_subscribers_fits_into_the_queue() -> None
 
     async def scenario(sim: Simulation) -> None:
         link = LinkSettings(max_message=128 * 1024, queue=256 * 1024)
-        async with cluster(sim, link=link) as nodes:
+        async with cluster(sim, settings=link) as nodes:
             await nodes.form("n1", "n2")
             one, listeners = nodes.systems["n1"], Listeners(nodes)
             for number in range(100):

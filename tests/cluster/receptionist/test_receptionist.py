@@ -252,7 +252,7 @@ def test_services_are_found_while_callers_of_send_keep_a_connection_full() -> No
     """R1: within 5 s."""
 
     async def scenario(sim: Simulation) -> None:
-        async with cluster(sim, link=small_link()) as nodes:
+        async with cluster(sim, settings=small_link()) as nodes:
             await nodes.form("n1", "n2")
             await trio.sleep(3)
             one, two = nodes.systems["n1"], nodes.systems["n2"]

@@ -371,7 +371,7 @@ def test_client_gets_more_services_than_fit_into_its_queue() -> None:
             system.spawn(Behaviors.discoverable(Behaviors.ignore(), key=MANY), f"{'p' * 100}{number}")
 
     async def scenario(sim: Simulation) -> None:
-        async with cluster(sim, messages=[str, Say, Open, Tell], link=small) as nodes:
+        async with cluster(sim, messages=[str, Say, Open, Tell], settings=small) as nodes:
             await nodes.form("n1", on_start=start)
 
             async def run_client(env: Any, _: str) -> None:

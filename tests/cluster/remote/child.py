@@ -35,7 +35,7 @@ def tally() -> Behavior[Any]:
 
 
 async def main(port: int) -> None:
-    async with ClusteredActorSystem(NAME, "127.0.0.1", port, "child", messages=[Messages], link=LINK) as node:
+    async with ClusteredActorSystem(NAME, "127.0.0.1", port, "child", messages=[Messages], settings=LINK) as node:
         node.spawn(tally(), "tally")
         print(node.address.port, flush=True)
         await anyio.sleep_forever()

@@ -32,7 +32,7 @@ def with_node(program: Callable[[Simulation, ClusteredActorSystem], Awaitable[No
     """Run a program next to a node with these access settings."""
 
     async def scenario(sim: Simulation) -> None:
-        async with make_node(sim, access=replace(SMALL, **limits)) as node:
+        async with make_node(sim, settings=replace(SMALL, **limits)) as node:
             open_shop(node)
             await program(sim, node)
 

@@ -58,7 +58,7 @@ def test_queue_to_another_node_is_bounded(connected: bool) -> None:
     async def scenario(sim: Simulation) -> None:
         notes = list[Note]()
         link = small_link(max_message=1024, queue=16 * 1024, gone_after=1_000.0, dead_after=1_000.0)
-        async with running_nodes(sim, link=link) as [one, other]:
+        async with running_nodes(sim, settings=link) as [one, other]:
             one.spawn(sink(notes), "sink")
             dead_letters = collect_events(other, DeadLetter)
             await trio.sleep(0.1)
@@ -97,7 +97,7 @@ def test_send_that_waits_for_room_ends_when_the_node_is_gone() -> None:
 
     async def scenario(sim: Simulation) -> None:
         link = small_link(max_message=1024, queue=1024, gone_after=5.0, handshake_timeout=1.0)
-        async with create_node(sim, 2, link=link) as other:
+        async with create_node(sim, 2, settings=link) as other:
             ref: ActorRef[Note] = other.resolve(uri(1, "/sink"))
             ref.tell(Note(1, 0, BALLAST))
             with trio.move_on_after(1) as scope:
@@ -134,7 +134,7 @@ def test_waiting_send_takes_the_room_of_asks_that_have_ended() -> None:
 
     async def scenario(sim: Simulation) -> None:
         link = small_link(max_message=1024, queue=1024, handshake_timeout=1.0)
-        async with create_node(sim, 2, link=link) as other, trio.open_nursery() as nursery:
+        async with create_node(sim, 2, settings=link) as other, trio.open_nursery() as nursery:
             ref: ActorRef[Any] = other.resolve(uri(1, "/sink"))
 
             async def ask() -> None:
@@ -153,7 +153,7 @@ def test_sends_to_a_previous_process_end_when_the_current_one_replies() -> None:
     """W6: this node is connected to the current process, and there is only room for one of the messages."""
 
     async def scenario(sim: Simulation) -> None:
-        async with running_nodes(sim, link=small_link(max_message=1024, queue=1024)) as [one, other]:
+        async with running_nodes(sim, settings=small_link(max_message=1024, queue=1024)) as [one, other]:
             one.spawn(cart("x"), "cart")
             assert await other.ask(other.resolve(uri(1, "/cart")), request(GetAll)) == ()
             previous: ActorRef[Note] = other.resolve(ActorAddress(NAME, "/sink", "node-1", PORT, 77, 1))
@@ -172,7 +172,7 @@ def test_unresponsive_peers_do_not_delay_messages_to_others() -> None:
     async def scenario(sim: Simulation) -> None:
         sim.network.set_conditions(Conditions(delay=(0.001, 0.001), cut=0))
         link = quick_link(gone_after=1_000.0, dead_after=1_000.0)
-        async with running_nodes(sim, 3, link=link) as [one, two, three]:
+        async with running_nodes(sim, 3, settings=link) as [one, two, three]:
             two.spawn(cart("x"), "cart")
             three.spawn(cart("x"), "cart")
             responsive: ActorRef[Any] = one.resolve(uri(2, "/cart"))
@@ -210,7 +210,10 @@ def test_half_open_connection_ends_on_both_nodes(direction: tuple[str, str] | No
 
     async def scenario(sim: Simulation) -> None:
         notes = list[Note]()
-        async with running_nodes(sim, link=quick_link(gone_after=1_000.0)) as [one, other], trio.open_nursery() as nursery:
+        async with (
+            running_nodes(sim, settings=quick_link(gone_after=1_000.0)) as [one, other],
+            trio.open_nursery() as nursery,
+        ):
             one.spawn(sink(notes), "sink")
             ref: ActorRef[Any] = other.resolve(uri(1, "/sink"))
             ref.tell(Note(0))
@@ -252,7 +255,7 @@ def test_busy_link_sends_few_pings() -> None:
     async def scenario(sim: Simulation) -> None:
         notes = list[Note]()
         async with (
-            running_nodes(sim, link=quick_link(keep_alive=1.0, dead_after=3.0)) as [one, other],
+            running_nodes(sim, settings=quick_link(keep_alive=1.0, dead_after=3.0)) as [one, other],
             trio.open_nursery() as nursery,
         ):
             one.spawn(sink(notes), "sink")
@@ -283,7 +286,7 @@ def test_confirmed_messages_are_not_counted_as_unconfirmed() -> None:
 
     async def scenario(sim: Simulation) -> None:
         notes = list[Note]()
-        async with running_nodes(sim, link=quick_link()) as [one, other]:
+        async with running_nodes(sim, settings=quick_link()) as [one, other]:
             one.spawn(sink(notes), "sink")
             ref: ActorRef[Any] = other.resolve(uri(1, "/sink"))
             lost_links = collect_events(other, LinkLost)
@@ -307,7 +310,7 @@ def test_dead_after_decides_when_a_silent_connection_ends(settings: dict[str, fl
     """L14: with `math.inf` it never ends."""
 
     async def scenario(sim: Simulation) -> None:
-        async with running_nodes(sim, link=quick_link(**settings)) as [one, other]:
+        async with running_nodes(sim, settings=quick_link(**settings)) as [one, other]:
             one.spawn(sink([]), "sink")
             other.resolve(uri(1, "/sink")).tell(Note(0))
             await trio.sleep(1)
@@ -338,8 +341,8 @@ def test_node_that_is_declared_gone_is_refused_until_it_restarts(connected: bool
 
     async def scenario(sim: Simulation) -> None:
         received = list[Any]()
-        async with create_node(sim, 2, link=quick_link()) as other, trio.open_nursery() as nursery:
-            host = Host(sim, nursery, link=quick_link())
+        async with create_node(sim, 2, settings=quick_link()) as other, trio.open_nursery() as nursery:
+            host = Host(sim, nursery, settings=quick_link())
             one = await host.start()
             actor = one.spawn(cart("x"), "one")
             by_process: ActorRef[Any] = other.resolve(actor.address)
@@ -379,7 +382,7 @@ def test_node_that_is_declared_gone_during_its_handshake_is_refused() -> None:
 
     async def scenario(sim: Simulation) -> None:
         sim.network.set_conditions(Conditions(delay=(0.1, 0.1), cut=0))
-        async with running_nodes(sim, link=quick_link()) as [one, other]:
+        async with running_nodes(sim, settings=quick_link()) as [one, other]:
             one.spawn(sink([]), "sink")
             ref = other.resolve(uri(1, "/sink"))
             for wait in (0.1, 0.45, 0.5, 0.55):
@@ -399,7 +402,7 @@ def test_node_that_was_never_reached_can_be_tried_again() -> None:
     """L6, L14: messages for it fail after ``gone_after``. It is not declared gone, because no process is known."""
 
     async def scenario(sim: Simulation) -> None:
-        async with create_node(sim, 2, link=quick_link(gone_after=3.0)) as other:
+        async with create_node(sim, 2, settings=quick_link(gone_after=3.0)) as other:
             received, gone_nodes = list[Any](), collect_events(other, NodeGone)
             ref: ActorRef[Any] = other.resolve(uri(1, "/cart"))
             other.spawn(watcher(received, ref))

@@ -177,7 +177,7 @@ def run_breaking_connections(seed: int) -> int:
         rng = sim.rng("test")
         link = small_link(keep_alive=0.5, dead_after=2.0, handshake_timeout=1.0, gone_after=1_000.0)
         sim.network.set_conditions(SLOW, between=("node-1", "node-2"))
-        async with running_nodes(sim, link=link) as nodes:
+        async with running_nodes(sim, settings=link) as nodes:
             notes: list[list[Note]] = [[], []]
             for node, received in zip(nodes, notes, strict=True):
                 node.spawn(sink(received), "sink")
@@ -222,7 +222,7 @@ def test_order_is_kept_when_a_connection_breaks_at_any_byte() -> None:
 
     async def scenario(sim: Simulation) -> None:
         notes: list[Any] = []
-        async with running_nodes(sim, link=quick_link()) as [one, other]:
+        async with running_nodes(sim, settings=quick_link()) as [one, other]:
             one.spawn(sink(notes), "sink")
             lost_links = collect_events(other, LinkLost)
             ref: ActorRef[Note] = other.resolve(uri(1, "/sink"))
@@ -299,7 +299,7 @@ def test_messages_for_one_process_are_not_sent_to_the_next() -> None:
 
     async def scenario(sim: Simulation) -> None:
         notes = list[Note]()
-        async with create_node(sim, 2, link=quick_link()) as other, trio.open_nursery() as nursery:
+        async with create_node(sim, 2, settings=quick_link()) as other, trio.open_nursery() as nursery:
             host = Host(sim, nursery, messages=[Note])
             first = await host.start()
             early_notes = list[Note]()

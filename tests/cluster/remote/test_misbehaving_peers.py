@@ -161,7 +161,7 @@ def test_slow_and_silent_connections_end_at_the_handshake_deadline() -> None:
             nursery.start_soon(close_immediately)
         await trio.sleep(1)
 
-    with_busy_client(program, access=AccessSettings(max_unauthenticated=300))
+    with_busy_client(program, settings=AccessSettings(max_unauthenticated=300))
 
 
 @pytest.mark.parametrize(("role", "code"), [("node", "protocol"), ("admin", "role"), ("client", "self")])
@@ -473,7 +473,7 @@ def test_client_that_stops_reading_is_disconnected() -> None:
         await stream.aclose()
         await trio.sleep(3)
 
-    with_busy_client(program, link=LinkSettings(max_frame=1024, max_message=16_384, queue=65_536))
+    with_busy_client(program, settings=LinkSettings(max_frame=1024, max_message=16_384, queue=65_536))
 
 
 def test_reconnected_client_gets_replies_on_its_new_connection() -> None:

@@ -47,7 +47,7 @@ def test_quarantined_process_and_unusable_addresses_are_refused() -> None:
 @pytest.mark.parametrize(("size", "error"), [(600, LinkFullError), (2_000, MessageTooLargeError)])
 def test_ask_whose_message_could_not_be_queued_is_not_open(size: int, error: type[Exception]) -> None:
     async def scenario(sim: Simulation) -> None:
-        async with running_nodes(sim, 1, link=LinkSettings(max_frame=1024, max_message=1024, queue=1024)) as [one]:
+        async with running_nodes(sim, 1, settings=LinkSettings(max_frame=1024, max_message=1024, queue=1024)) as [one]:
             ref = one.resolve(uri(2, "/x"))
             peer = peer_of(one, 2)
             peer.write(FrameKind.ACTOR, messages.pack_actor(0, None, (ref.path, 0), "", messages.pack(bytes(600))), 0)

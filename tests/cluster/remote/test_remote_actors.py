@@ -94,7 +94,7 @@ def test_large_message_arrives_and_invalid_ones_raise() -> None:
 
     async def scenario(sim: Simulation) -> None:
         notes = list[Note]()
-        async with running_nodes(sim, link=small_link()) as [one, other]:
+        async with running_nodes(sim, settings=small_link()) as [one, other]:
             one.spawn(sink(notes), "sink")
             ref: ActorRef[Any] = other.resolve(uri(1, "/sink"))
             for connected in (False, True):
@@ -120,7 +120,7 @@ def test_lower_message_limit_of_a_peer_applies() -> None:
     """W4: the limit is unknown before the connection, so a queued message can still become a dead letter."""
 
     async def scenario(sim: Simulation) -> None:
-        async with create_node(sim, 1, link=small_link()) as one, create_node(sim, 2) as other:
+        async with create_node(sim, 1, settings=small_link()) as one, create_node(sim, 2) as other:
             one.spawn(cart("x"), "cart")
             dead_letters = collect_events(other, DeadLetter)
             ref: ActorRef[Any] = other.resolve(uri(1, "/cart"))
@@ -365,7 +365,7 @@ async def test_invalid_actor_addresses_are_refused(text: Any) -> None:
 async def test_message_to_an_unusable_address_is_a_dead_letter(host: str, port: int) -> None:
     """W6: such an address can arrive in a ref, and the node has to survive it."""
     link = LinkSettings(gone_after=0.2)
-    async with ClusteredActorSystem(NAME, "127.0.0.1", 0, "node-1", messages=[str], link=link) as node:
+    async with ClusteredActorSystem(NAME, "127.0.0.1", 0, "node-1", messages=[str], settings=link) as node:
         dead_letter = trio.Event()
         listen(node, DeadLetter, set_on_message(dead_letter))
         await trio.testing.wait_all_tasks_blocked()

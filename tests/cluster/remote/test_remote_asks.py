@@ -72,7 +72,7 @@ def test_ask_to_a_restarted_node_fails_immediately(knew_previous_start: bool, co
     """L5, W8: if the ref is to an actor of its previous start. The error names the cause."""
 
     async def scenario(sim: Simulation) -> None:
-        async with create_node(sim, 2, link=quick_link()) as other, trio.open_nursery() as nursery:
+        async with create_node(sim, 2, settings=quick_link()) as other, trio.open_nursery() as nursery:
             host = Host(sim, nursery)
             previous: ActorRef[Any] = other.resolve((await host.start()).spawn(cart("x"), "one").address)
             if knew_previous_start:
@@ -289,7 +289,7 @@ def test_open_ask_fails_when_the_node_ends(stop: str) -> None:
     """K5, L5: immediately. A later ask fails when the node is declared gone."""
 
     async def scenario(sim: Simulation) -> None:
-        async with create_node(sim, 2, link=quick_link()) as other, trio.open_nursery() as nursery:
+        async with create_node(sim, 2, settings=quick_link()) as other, trio.open_nursery() as nursery:
             host = Host(sim, nursery)
             node = await host.start()
             node.spawn(cart("x"), "quiet")
@@ -345,7 +345,7 @@ def test_ask_fails_when_the_queue_to_the_node_is_full() -> None:
 
     async def scenario(sim: Simulation) -> None:
         link = LinkSettings(max_frame=1024, max_message=16 * 1024, queue=16 * 1024)
-        async with running_nodes(sim, link=link) as [one, other]:
+        async with running_nodes(sim, settings=link) as [one, other]:
             one.spawn(cart("x"), "cart")
             ref: ActorRef[Any] = other.resolve(uri(1, "/cart"))
             for connected in (False, True):

@@ -206,7 +206,7 @@ def test_terminated_arrives_after_the_messages_of_the_actor(seed: int) -> None:
     async def scenario(sim: Simulation) -> None:
         rng = sim.rng("test")
         received = list[Any]()
-        async with running_nodes(sim, link=quick_link(max_frame=1024, max_message=4096, queue=300_000)) as [one, other]:
+        async with running_nodes(sim, settings=quick_link(max_frame=1024, max_message=4096, queue=300_000)) as [one, other]:
             sim.network.set_conditions(Conditions(delay=(0.0, 0.05)))
 
             def start(ctx: Any) -> Any:
@@ -242,7 +242,7 @@ def test_each_end_is_signalled_once_despite_resets(seed: int) -> None:
     async def scenario(sim: Simulation) -> None:
         rng = sim.rng("test")
         received = list[Any]()
-        async with running_nodes(sim, link=quick_link()) as [one, other]:
+        async with running_nodes(sim, settings=quick_link()) as [one, other]:
             sim.network.set_conditions(Conditions(delay=(0.0, 0.1)))
             actors = [one.spawn(cart("x"), f"cart-{number}") for number in range(20)]
             refs: list[ActorRef[Any]] = [other.resolve(actor.address) for actor in actors]
@@ -276,7 +276,7 @@ def test_actor_that_ends_without_a_connection_is_reported_later() -> None:
 
     async def scenario(sim: Simulation) -> None:
         received = list[Any]()
-        async with running_nodes(sim, link=quick_link()) as [one, other]:
+        async with running_nodes(sim, settings=quick_link()) as [one, other]:
             actor = one.spawn(cart("x"), "cart")
             ref: ActorRef[Any] = other.resolve(uri(1, "/cart"))
             other.spawn(watcher(received, ref))
@@ -355,7 +355,7 @@ def test_watch_that_ended_without_a_connection_is_removed() -> None:
     """L6: the watched node removes it with the next connections."""
 
     async def scenario(sim: Simulation) -> None:
-        async with running_nodes(sim, link=quick_link()) as [one, other]:
+        async with running_nodes(sim, settings=quick_link()) as [one, other]:
             one.spawn(cart("x"), "cart")
             ref: ActorRef[Any] = other.resolve(uri(1, "/cart"))
             watching_actor = other.spawn(watcher([], ref))
@@ -393,7 +393,7 @@ def test_restart_of_a_node_ends_the_watches_of_its_actors(stop: str, by_incarnat
 
     async def scenario(sim: Simulation) -> None:
         received, received_by_new = list[Any](), list[Any]()
-        async with create_node(sim, 2, link=quick_link()) as other, trio.open_nursery() as nursery:
+        async with create_node(sim, 2, settings=quick_link()) as other, trio.open_nursery() as nursery:
             host = Host(sim, nursery)
             node = await host.start()
             actor = node.spawn(cart("x"), "one")
@@ -430,7 +430,7 @@ def test_unreachable_node_is_declared_gone_after_gone_after() -> None:
 
     async def scenario(sim: Simulation) -> None:
         received = list[Any]()
-        async with running_nodes(sim, link=quick_link(gone_after=20.0)) as [one, other]:
+        async with running_nodes(sim, settings=quick_link(gone_after=20.0)) as [one, other]:
             actor = one.spawn(cart("x"), "cart")
             ref: ActorRef[Any] = other.resolve(actor.address)
             other.spawn(watcher(received, ref))
@@ -495,7 +495,7 @@ def test_queued_messages_by_path_reach_the_restarted_node() -> None:
     """W8: queued messages for the earlier process become dead letters."""
 
     async def scenario(sim: Simulation) -> None:
-        async with create_node(sim, 2, link=quick_link()) as other, trio.open_nursery() as nursery:
+        async with create_node(sim, 2, settings=quick_link()) as other, trio.open_nursery() as nursery:
             host = Host(sim, nursery)
             node = await host.start()
             actor = node.spawn(cart("x"), "one")
@@ -519,13 +519,13 @@ def test_queued_messages_by_path_reach_the_restarted_node() -> None:
 def test_repeated_watches_leave_room_for_the_held_messages() -> None:
     async def scenario(sim: Simulation) -> None:
         notes, link = list[Note](), small_link(max_message=1024, queue=16 * 1024)
-        async with create_node(sim, 1, link=link) as one:
+        async with create_node(sim, 1, settings=link) as one:
             ref: ActorRef[Any] = one.resolve(uri(2, "/sink"))
             one.spawn(watcher([], *(one.resolve(uri(2, f"/{number:0100}")) for number in range(200))))
             for number in range(16):
                 ref.tell(Note(number, ballast=bytes(900)))
             assert one.report().dead_letters == 0
-            async with create_node(sim, 2, link=link) as other:
+            async with create_node(sim, 2, settings=link) as other:
                 other.spawn(sink(notes), "sink")
                 await until(lambda: peer_of(one, 2).connection)
                 await trio.sleep(5)
@@ -558,7 +558,7 @@ def test_watches_beyond_the_queue_limit_are_not_lost() -> None:
 
     async def scenario(sim: Simulation) -> None:
         received = list[Any]()
-        async with running_nodes(sim, link=small_link(max_message=1024, queue=1024)) as [one, other]:
+        async with running_nodes(sim, settings=small_link(max_message=1024, queue=1024)) as [one, other]:
             actors = [one.spawn(cart("x"), f"cart-{number}") for number in range(200)]
             refs: list[ActorRef[Any]] = [other.resolve(actor.address) for actor in actors]
             other.spawn(watcher(received, *refs))
@@ -583,7 +583,7 @@ def test_watches_beyond_the_queue_limit_are_not_lost() -> None:
 def test_watches_start_on_one_connection_however_many_there_are() -> None:
     async def scenario(sim: Simulation) -> None:
         received = list[Any]()
-        async with running_nodes(sim, link=small_link()) as [_, other]:
+        async with running_nodes(sim, settings=small_link()) as [_, other]:
             refs = [other.resolve(uri(1, f"/none-{number}")) for number in range(20_000)]
             other.spawn(watcher(received, *refs))
             await until(lambda: len(received) == len(refs))

@@ -94,7 +94,7 @@ def run_with_asker(asker: str, scenario: Scenario) -> None:
     """Run a scenario with an asker on a node or in a client. The asked actors are on node 2."""
 
     async def run(sim: Simulation) -> None:
-        settings: dict[str, Any] = {"link": small_link(), "messages": [Fetch, bytes]}
+        settings: dict[str, Any] = {"settings": small_link(), "messages": [Fetch, bytes]}
         async with (
             make_node(sim, 2, **settings) as asked,
             make_node(sim, 1, seed_nodes=[("node-2", PORT)], **settings) as one,
@@ -107,7 +107,7 @@ def run_with_asker(asker: str, scenario: Scenario) -> None:
                 ref: ActorRef[Any] = one.resolve(uri(2, "/library"))
                 await scenario(sim, asked, lambda _, make: one.ask(ref, make, timeout=TIMEOUT))
                 return
-            async with make_client(sim, nodes=(2 if asker == "client" else 1,), link=small_link()) as client:
+            async with make_client(sim, nodes=(2 if asker == "client" else 1,), settings=small_link()) as client:
                 await scenario(sim, asked, _asks_of(client))
 
     simulate(run, 1)
@@ -199,7 +199,7 @@ def test_reply_that_is_too_large_for_a_client_fails_at_its_gateway() -> None:
             gateway.spawn(shelves, "shelf")
             await asked.ask(region, start_entity)
             sim.network.set_conditions(Conditions(stalled=True), between=("client-1", "node-2"))
-            async with make_client(sim, link=small_link()) as client:
+            async with make_client(sim, settings=small_link()) as client:
                 ask = _asks_of(client)
                 for _ in range(2):
                     with pytest.raises(ReplyNotSentError, match="exceeds the limit"):
@@ -219,7 +219,7 @@ def test_reply_above_the_limit_of_a_client_does_not_stop_the_actor_that_replies(
     async def run(sim: Simulation) -> None:
         async with make_node(sim) as node:
             open_shop(node)
-            async with make_client(sim, 1) as client, make_client(sim, 2, link=TINY) as small:
+            async with make_client(sim, 1) as client, make_client(sim, 2, settings=TINY) as small:
                 for number in range(2_000):
                     carts_of(client).tell(ShardEnvelope("a", Put(number)))
                 await client.ask(carts_of(client), entity_request("a", Name))
@@ -234,7 +234,7 @@ def test_message_above_the_limit_of_a_client_is_a_dead_letter() -> None:
     """W4: an actor that sends updates to many clients continues."""
 
     async def run(sim: Simulation) -> None:
-        async with make_node(sim, messages=[Hand, bytes]) as node, make_client(sim, link=TINY) as client:
+        async with make_node(sim, messages=[Hand, bytes]) as node, make_client(sim, settings=TINY) as client:
             client_refs.clear()
             node.spawn(Behaviors.sharded(desk, num_shards=1), "desk")
             updates: ActorRef[Any] = client.spawn(Behaviors.receive(lambda ctx, message: None), "updates")
@@ -278,7 +278,7 @@ def test_reply_that_was_sent_before_the_ask_ended_names_the_node() -> None:
 
     async def run(sim: Simulation) -> None:
         sim.network.set_conditions(Conditions(delay=(0.5, 0.5)))
-        async with running_nodes(sim, link=LinkSettings(handshake_timeout=20)) as [one, other]:
+        async with running_nodes(sim, settings=LinkSettings(handshake_timeout=20)) as [one, other]:
             one.spawn(cart("x"), "basket")
             dead_letters = collect_events(other, DeadLetter)
             ref: ActorRef[Any] = other.resolve(uri(1, "/basket"))
@@ -288,7 +288,7 @@ def test_reply_that_was_sent_before_the_ask_ended_names_the_node() -> None:
             await until(lambda: dead_letters)
             assert dead_letters[0].reason == "a late or second reply of node-1"
             open_shop(one)
-            client = make_client(sim, link=LinkSettings(handshake_timeout=20))
+            client = make_client(sim, settings=LinkSettings(handshake_timeout=20))
             async with client, client.events(MessageDropped) as dropped:
                 with pytest.raises(AskTimeoutError):
                     await client.ask(carts_of(client), entity_request("a", Late, 2, 0.0), timeout=0.9)
@@ -330,12 +330,12 @@ async def nodes_and_client(
 ) -> AsyncIterator[tuple[list[ClusteredActorSystem], ClusterClient]]:
     """Start three nodes, and a client of the third one. The client has sent a ref to its actor."""
     seeds = [("node-1", PORT)]
-    async with running_nodes(sim, 3, link=small_link(), seed_nodes=seeds) as nodes, AsyncExitStack() as stack:
+    async with running_nodes(sim, 3, settings=small_link(), seed_nodes=seeds) as nodes, AsyncExitStack() as stack:
         for node in nodes:
             await node.wait_for(3)
             node_of(node).codec.register(Fetch, Delegate, bytes)
         nodes[2].spawn(Behaviors.sharded(desk, num_shards=1), "desk")
-        client = await stack.enter_async_context(make_client(sim, nodes=(3,), link=small_link()))
+        client = await stack.enter_async_context(make_client(sim, nodes=(3,), settings=small_link()))
         client_refs.clear()
         client.entity_ref("desk", num_shards=1).tell(ShardEnvelope("a", Hand(client.spawn(behavior, "library"))))
         await until(lambda: client_refs)

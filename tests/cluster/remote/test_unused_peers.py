@@ -71,7 +71,7 @@ def test_first_dial_of_a_node_that_has_forgotten_its_peer_is_accepted() -> None:
     """The other node still stores the higher numbers of earlier dials."""
 
     async def scenario(sim: Simulation) -> None:
-        async with running_nodes(sim, link=quick_link()) as [node, other]:
+        async with running_nodes(sim, settings=quick_link()) as [node, other]:
             other.spawn(cart("x"), "cart")
             kept: ActorRef[Any] = other.resolve(uri(1, "/cart"))
             for _ in range(5):

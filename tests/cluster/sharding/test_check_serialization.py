@@ -32,7 +32,7 @@ def with_check(program: Program) -> None:
 
     async def scenario(sim: Simulation) -> None:
         link = small_link()
-        async with make_node(sim, check_serialization=True, link=link, messages=[Holder, Mirrored]) as node:
+        async with make_node(sim, check_serialization=True, settings=link, messages=[Holder, Mirrored]) as node:
             await program(node, open_shop(node))
 
     simulate(scenario, 1)

@@ -267,7 +267,7 @@ def test_circular_ask_between_actors_of_one_client_fails() -> None:
     """L5."""
 
     async def program(nodes: Cluster) -> None:
-        async with ClusterClient([("n1", PORT)], NAME, "client", env=nodes.sim.env("client")) as client:
+        async with ClusterClient([("n1", PORT)], NAME, client_host="client", env=nodes.sim.env("client")) as client:
             first, second = (client.spawn(visitor(), name) for name in ("first", "second"))
             reply: str = await client.ask(first, lambda r: Visit((second, first), r), timeout=1000.0)
             assert "/second -> /first -> /second" in reply

@@ -160,7 +160,7 @@ def test_shards_that_do_not_fit_into_a_message_are_logged(caplog: pytest.LogCapt
     async def scenario(nodes: Cluster) -> None:
         link = LinkSettings(max_frame=1024, max_message=1024, queue=64 * 1024)
         spawn = opener_with(Log(), {}, {name: {"num_shards": 1_000} for name in ("n1", "n2")})
-        await nodes.form("n1", "n2", link=link)
+        await nodes.form("n1", "n2", settings=link)
         for system in nodes.systems.values():
             spawn(system)
         await trio.sleep(20)

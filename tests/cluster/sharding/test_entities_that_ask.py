@@ -348,7 +348,7 @@ def test_send_waits_for_a_full_connection_to_an_entity() -> None:
     async def scenario(cluster: Cluster) -> None:
         received: Received = {}
         link = LinkSettings(queue=64 * 1024, max_frame=1_024, max_message=16 * 1_024)
-        await cluster.form("n1", "n2", on_start=opener(received), link=link)
+        await cluster.form("n1", "n2", on_start=opener(received), settings=link)
         await trio.sleep(3)
         system = cluster.systems["n1"]
         entity = ids_on(system, "n2")[0]
@@ -449,7 +449,7 @@ def test_more_messages_than_a_connection_holds_move_in_order() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         received: Received = {}
-        await cluster.form("n1", "n2", "n3", on_start=opener(received), link=SMALL)
+        await cluster.form("n1", "n2", "n3", on_start=opener(received), settings=SMALL)
         await trio.sleep(3)
         system = cluster.systems["n2"]
         entity = ids_on(system, "n1")[0]
@@ -476,7 +476,7 @@ def test_shards_move_while_callers_of_send_keep_a_connection_full() -> None:
     """S2: the owner of the shards still gets the markers of the node with these callers."""
 
     async def scenario(cluster: Cluster) -> None:
-        await cluster.form("n1", "n2", on_start=opener({}), link=SMALL)
+        await cluster.form("n1", "n2", on_start=opener({}), settings=SMALL)
         await trio.sleep(3)
         busy, owner = cluster.systems["n1"], cluster.systems["n2"]
         sink = busy.resolve(owner.spawn(Behaviors.ignore()).address)
@@ -491,7 +491,7 @@ def test_shards_move_while_callers_of_send_keep_a_connection_full() -> None:
                 senders.start_soon(keep_sending)
             await trio.sleep(1)
             finished = collect_events(busy, HandOffFinished)
-            cluster.start("n3", on_start=opener({}), link=SMALL)
+            cluster.start("n3", on_start=opener({}), settings=SMALL)
             await trio.sleep(20)
             senders.cancel_scope.cancel()
         assert [event.moved for event in finished] == [True] * (SHARDS // 3)
@@ -504,11 +504,11 @@ def test_held_messages_arrive_before_newer_ones() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         received: Received = {}
-        await cluster.form("n1", on_start=opener(received, role="worker"), link=SMALL)
+        await cluster.form("n1", on_start=opener(received, role="worker"), settings=SMALL)
         ref: ActorRef[Any] = cluster.systems["n1"].entity_ref("worker", "a")
         for number in range(300):
             ref.tell(Note(number, bytes(2_000)))
-        cluster.start("n2", on_start=opener(received, role="worker"), roles={"worker"}, link=SMALL)
+        cluster.start("n2", on_start=opener(received, role="worker"), roles={"worker"}, settings=SMALL)
         while "a" not in received:  # noqa: ASYNC110 - another node brings it about
             await trio.sleep(0.0001)
         assert cluster.systems["n1"].report().type("worker").held > 0
@@ -524,7 +524,7 @@ def test_waiting_send_can_be_cancelled() -> None:
     """W6: for each size of the last message, because it may or may not fit."""
 
     async def scenario(cluster: Cluster) -> None:
-        await cluster.form("n1", "n2", on_start=opener({}), link=SMALL)
+        await cluster.form("n1", "n2", on_start=opener({}), settings=SMALL)
         await trio.sleep(3)
         ref: ActorRef[Any] = cluster.systems["n1"].entity_ref("worker", ids_on(cluster.systems["n1"], "n2")[0])
         cluster.sim.host("n2").pause()

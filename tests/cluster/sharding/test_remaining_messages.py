@@ -227,7 +227,7 @@ def test_node_that_rejoins_reaches_all_entities() -> None:
 
     async def scenario(cluster: Cluster) -> None:
         received: Received = {}
-        await cluster.form("n1", "n2", "n3", on_start=opener(received), on_downed="rejoin", link=SMALL)
+        await cluster.form("n1", "n2", "n3", on_start=opener(received), on_downed="rejoin", settings=SMALL)
         await trio.sleep(3)
         system = cluster.systems["n3"]
         remote_entity = ids_on(system, "n1")[0]

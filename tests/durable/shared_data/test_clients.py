@@ -162,7 +162,7 @@ def test_node_encodes_no_value_while_another_one_waits_for_room(monkeypatch: pyt
                 nursery.start_soon(text.read, "local")
         assert waiting == [0] * 50
 
-    with_client(scenario, link=small_link())
+    with_client(scenario, settings=small_link())
 
 
 def test_client_of_a_minority_gets_an_error() -> None:
@@ -257,8 +257,8 @@ def test_node_restricts_access_of_clients() -> None:
         with pytest.raises(RequestRefusedError, match="clients cannot use shared values here"):
             await client.data.flag("on").read()
 
-    with_client(read_only, access=AccessSettings(client_data="read"))
-    with_client(refused, access=AccessSettings(client_data="none"))
+    with_client(read_only, settings=AccessSettings(client_data="read"))
+    with_client(refused, settings=AccessSettings(client_data="none"))
 
 
 def test_node_refuses_a_malformed_value() -> None:

@@ -108,7 +108,7 @@ def test_client_gets_a_value_that_is_larger_than_a_message() -> None:
         async with client.data.set("strings", str).changes() as values:
             assert await anext(values) == strings.value
 
-    with_client(scenario, link=small_link())
+    with_client(scenario, settings=small_link())
 
 
 def test_follower_that_is_behind_the_journal_gets_the_current_value() -> None:

@@ -543,7 +543,7 @@ def test_joining_node_replies_to_asks_while_it_loads_many_values() -> None:
 
 def test_joining_node_gets_all_values_while_actors_fill_its_connection() -> None:
     async def scenario(sim: Simulation) -> None:
-        async with cluster(sim, "n1", messages=[Msg], link=small_link()) as nodes:
+        async with cluster(sim, "n1", messages=[Msg], settings=small_link()) as nodes:
             [one] = await start_cluster(nodes, "n1")
             for number in range(50):
                 await one.data.register(f"text-{number}", str).set("x" * 3_000)
@@ -567,7 +567,7 @@ def test_joining_node_gets_all_values_while_actors_fill_its_connection() -> None
 
 def test_change_reaches_a_node_while_actors_fill_its_connection() -> None:
     async def scenario(sim: Simulation) -> None:
-        async with cluster(sim, "n1", "n2", messages=[Msg], link=small_link()) as nodes:
+        async with cluster(sim, "n1", "n2", messages=[Msg], settings=small_link()) as nodes:
             one, two = await start_cluster(nodes, "n1", "n2")
             await trio.sleep(3)
             sim.network.set_conditions(Conditions(rate=100_000), between=("n1", "n2"))
@@ -594,7 +594,7 @@ def test_joining_node_that_takes_only_smaller_messages_gets_all_values() -> None
             [one] = await start_cluster(nodes, "n1")
             for number in range(50):
                 await one.data.register(f"text-{number}", str).set("x" * 10_000)
-            nodes.start("n2", link=LinkSettings(max_message=65_536))
+            nodes.start("n2", settings=LinkSettings(max_message=65_536))
             await nodes.wait_formed("n1", "n2")
             await trio.sleep(5)
             other = nodes.systems["n2"]
@@ -608,7 +608,7 @@ def test_value_too_large_for_a_joining_node_is_logged(caplog: pytest.LogCaptureF
         async with cluster(sim, "n1") as nodes:
             [one] = await start_cluster(nodes, "n1")
             await one.data.register("text", str).set("x" * 60_000)
-            nodes.start("n2", link=LinkSettings(max_frame=1_024, max_message=32_768))
+            nodes.start("n2", settings=LinkSettings(max_frame=1_024, max_message=32_768))
             await nodes.wait_formed("n1", "n2")
             data = services_of(nodes.systems["n2"]).data
             with pytest.raises(NotEnoughNodesError):

@@ -39,7 +39,7 @@ def actions(inspector: Inspector) -> list[Callable[[], Awaitable[object]]]:
 
 def test_each_node_and_client_sees_the_whole_cluster() -> None:
     async def scenario(sim: Simulation) -> None:
-        async with notebooks(sim, [], "n1", "n2", access=AccessSettings(client_inspect=True)) as (nodes, client):
+        async with notebooks(sim, [], "n1", "n2", settings=AccessSettings(client_inspect=True)) as (nodes, client):
             await nodes.systems["n1"].wait_for(2)
             await anyio.sleep(6)
             for number in range(8):
@@ -95,7 +95,7 @@ def test_client_needs_one_permission_to_inspect_and_another_to_act() -> None:
                     await question()
 
     async def may_only_inspect(sim: Simulation) -> None:
-        async with notebooks(sim, [], "n1", access=AccessSettings(client_inspect=True)) as (nodes, client):
+        async with notebooks(sim, [], "n1", settings=AccessSettings(client_inspect=True)) as (nodes, client):
             await nodes.systems["n1"].wait_for(1)
             for question in questions(client.inspector):
                 await question()
@@ -117,7 +117,7 @@ async def test_permission_can_name_certificates(tmp_path: Path) -> None:
     def config(role: str, name: str) -> tls.Config:
         return tls.Config.from_paths(ca.write(name, ca.issue(f"casty://shop/{role}/{name}", kind=role)), ca.cafile)
 
-    async with ClusteredActorSystem("shop", port=0, node_id="n1", tls=config("node", "n1"), access=access) as node:
+    async with ClusteredActorSystem("shop", port=0, node_id="n1", tls=config("node", "n1"), settings=access) as node:
         connect = partial(ClusterClient, [node.self_node.address], "shop")
         async with connect(tls=config("client", "ann")) as ann:
             assert (await ann.inspector.cluster()).seen_by == node.node_id
@@ -133,7 +133,7 @@ def test_one_name_is_no_permission() -> None:
 
 def test_drained_node_hands_over_and_stays_outside() -> None:
     async def scenario(sim: Simulation) -> None:
-        async with notebooks(sim, [], "n1", "n2", access=OPERATE, on_downed="rejoin") as (nodes, client):
+        async with notebooks(sim, [], "n1", "n2", settings=OPERATE, on_downed="rejoin") as (nodes, client):
             await client.entity(Notebook, "ann").write("a")
             drained = (await client.inspector.cluster()).seen_by
             [other] = {"n1", "n2"} - {drained}
@@ -169,7 +169,7 @@ async def hang(notebook: Notebook) -> None:
 
 def test_method_that_was_cancelled_at_its_time_limit_keeps_its_line() -> None:
     async def scenario(sim: Simulation) -> None:
-        async with notebooks(sim, [hang], "n1", access=OPERATE) as (_, client):
+        async with notebooks(sim, [hang], "n1", settings=OPERATE) as (_, client):
             with pytest.raises(ActorFailedError, match="took more than"):
                 await client.entity(Notebook, "ann").run(0)
             [failing] = (await client.inspector.top()).failing
@@ -203,7 +203,7 @@ def test_node_that_is_downed_while_it_drains_stays_outside() -> None:
 
 def test_frozen_node_cannot_be_drained_but_downed() -> None:
     async def scenario(sim: Simulation) -> None:
-        async with notebooks(sim, [], "n1", "n2", access=OPERATE) as (nodes, client):
+        async with notebooks(sim, [], "n1", "n2", settings=OPERATE) as (nodes, client):
             contact = (await client.inspector.cluster()).seen_by
             [frozen] = {"n1", "n2"} - {contact}
             sim.host(frozen).pause()
@@ -218,7 +218,7 @@ def test_frozen_node_cannot_be_drained_but_downed() -> None:
 
 def test_client_can_down_its_own_contact() -> None:
     async def scenario(sim: Simulation) -> None:
-        async with notebooks(sim, [], "n1", "n2", access=OPERATE, on_downed="raise") as (nodes, client):
+        async with notebooks(sim, [], "n1", "n2", settings=OPERATE, on_downed="raise") as (nodes, client):
             contact = (await client.inspector.cluster()).seen_by
             await client.inspector.down(contact)
             assert "requested by the client" in str(await nodes.wait_ended(contact))

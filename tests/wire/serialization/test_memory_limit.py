@@ -175,7 +175,7 @@ class Sheet(Entity[int], mailbox=MAILBOX):
 def with_client(body: Callable[[ClusteredActorSystem, ClusterClient], Awaitable[None]]) -> None:
     async def scenario(sim: Simulation) -> None:
         store = MemoryStore()
-        options: dict[str, Any] = {"store": store, "link": LINK, "messages": [Import]}
+        options: dict[str, Any] = {"store": store, "settings": LINK, "messages": [Import]}
         async with ClusteredActorSystem("shop", env=sim.env("node"), check_serialization=False, **options) as node:
             node.spawn(Behaviors.sharded(importer, mailbox=MAILBOX), "importer")
             node.serve(Sheet)
@@ -309,7 +309,7 @@ def run_planner(plan: Callable[[ActorRef[None]], Plan]) -> list[int]:
 
             return Behaviors.durable_state(initial_state=0, on_command=on_command)
 
-        async with ClusteredActorSystem("shop", store=MemoryStore(), link=LINK, env=sim.env("node")) as node:
+        async with ClusteredActorSystem("shop", store=MemoryStore(), settings=LINK, env=sim.env("node")) as node:
             node.spawn(Behaviors.sharded(planner, mailbox=MAILBOX), "planner")
             await node.ask(node.entity_ref("planner", "a"), plan)
             await trio.sleep(5)

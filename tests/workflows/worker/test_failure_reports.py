@@ -140,7 +140,7 @@ class Login:
     code: SecretStr
 
 
-class SignIn(Workflow[Login, None], queue=Queue(2, name="logins")):
+class SignIn(Workflow[Login, None], queue=Queue(limit=2, name="logins")):
     @step(attempts=1, on_failure="raise")
     def check(self, login: Login) -> None:
         if login.user != "ann":
