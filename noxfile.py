@@ -2,7 +2,7 @@
 
 `nox` runs the default sessions, `nox -s tests` runs one session, and `nox -l` lists all of them. Some sessions take a name
 after `--`: `nox -s tests -- extended`. Further arguments are passed to the tool of the session: `nox -s tests -- -k ask -x`.
-`-P 3.12` selects a version of Python.
+`nox -s matrix` tests all versions of Python and the lowest dependencies, and `nox -s "matrix(3.12)"` one of them.
 """
 
 import os
@@ -16,8 +16,7 @@ import nox
 
 nox.needs_version = ">=2025.10.14"
 nox.options.default_venv_backend = "uv|virtualenv"  # uv is faster, but optional
-nox.options.error_on_missing_interpreters = False  # skips the Python versions that are not installed
-nox.options.download_python = "never"  # tests use only installed versions
+nox.options.download_python = "never"  # a missing version is skipped, or an error if the variable CI is set
 nox.options.reuse_venv = "yes"  # `nox -R` also skips the installation of packages
 os.environ.setdefault("UV_SYSTEM_CERTS", "1")  # as pip does: company proxies have their own certificates
 
@@ -122,6 +121,38 @@ def tests(session: nox.Session) -> None:
     pytest(session, *TEST_GROUPS.get(first, [first]), *arguments, extra_workers=1 if waits_for_processes else 0)
 
 
+IN_PROCESS = ["-m", f"{USUAL} and not slow"]
+LOCAL_PARTS = [*IN_PROCESS, "tests/actors", "tests/base", "tests/wire/serialization", "--ignore=tests/base/event_loop"]
+STORES_AND_SCOPES = ["-k", "not asyncio or test_open_scopes", "tests/stores", "tests/actors/test_open_scopes.py"]
+SHORT_RUNS = {  # the calls of pytest for `nox -s matrix -- short`; the versions in the middle need the fewest tests
+    "3.11": [],  # .ci/run uses it for all other sessions
+    "3.12": [LOCAL_PARTS],
+    "3.13": [LOCAL_PARTS, [*USUAL_TESTS, "tests/django"]],  # with Django 6; 3.11 has the backport of its tasks
+    "3.14": [LOCAL_PARTS],
+    "3.15": [[*IN_PROCESS, "--ignore=tests/sim", "--ignore=tests/cluster/sharding"]],
+    "lowest": [[*USUAL_TESTS, *STORES_AND_SCOPES]],
+}
+
+
+@nox.session(default=False)
+@nox.parametrize(
+    ["python", "entry"],
+    [*(nox.param(python, python, id=python) for python in PYTHONS), nox.param(PYTHONS[0], "lowest", id="lowest")],
+)
+def matrix(session: nox.Session, entry: str) -> None:
+    """Run the usual tests with this Python, or with the lowest dependencies. `-- short` runs a selection."""
+    is_short = session.posargs[:1] == ["short"]
+    runs, arguments = (SHORT_RUNS[entry], session.posargs[1:]) if is_short else ([USUAL_TESTS], session.posargs)
+    if not runs:
+        session.skip("`nox -s tests -- usual` covers this version")
+    if entry == "lowest":
+        install_lowest(session)
+    else:
+        install(session, "test")
+    for selection in runs:
+        pytest(session, *selection, *arguments)
+
+
 @dataclass(frozen=True)
 class FaultRun:
     """A long run under faults.
@@ -190,15 +221,12 @@ def faults(session: nox.Session) -> None:
 
 @nox.session(reuse_venv=False, default=False)  # the versions of one run must not remain for the next
 def dependencies(session: nox.Session) -> None:
-    """Run the usual tests with the `-- lowest` or the `-- newest` dependencies, or `-- pin` them in constraints.txt."""
-    name, arguments = choice(session, ["lowest", "newest", "pin"])
+    """Run the usual tests with the `-- newest` dependencies, or `-- pin` them in constraints.txt."""
+    name, arguments = choice(session, ["newest", "pin"])
     if name == "pin":
         pin(session, *arguments)
         return
-    if name == "lowest":
-        install_lowest(session)
-    else:
-        session.install("--upgrade", "-e", ".", *group("test"))
+    session.install("--upgrade", "-e", ".", *group("test"))
     pytest(session, *(arguments or USUAL_TESTS))
 
 
@@ -336,7 +364,7 @@ def wheel(session: nox.Session) -> None:
         pytest(session, *USUAL_TESTS)
 
 
-@nox.session
+@nox.session(default=False)
 def bench(session: nox.Session) -> None:
     """Measure casty_trio alone, once. `nox -s bench -- --help` lists the options."""
     install(session, "bench")

@@ -19,6 +19,42 @@ env:
   HYPOTHESIS_PROFILE: ci # the same examples in every run
 
 jobs:
+  list-matrix: # noxfile.py defines it
+    runs-on: ubuntu-24.04
+    timeout-minutes: 5
+    outputs:
+      sessions: ${{ steps.list.outputs.sessions }}
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: python -m pip install --constraint constraints.txt nox
+      - id: list
+        shell: bash # with pipefail
+        run: nox --list --json -s matrix | jq --raw-output '"sessions=\(map({session, python}))"' >>"$GITHUB_OUTPUT"
+
+  tests:
+    name: ${{ matrix.session }}
+    needs: list-matrix
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    strategy:
+      fail-fast: false
+      matrix:
+        include: ${{ fromJSON(needs.list-matrix.outputs.sessions) }}
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: ${{ matrix.python }}
+      - run: python -m pip install --constraint constraints.txt nox uv
+      - run: nox --error-on-missing-interpreters -s "${{ matrix.session }}"
+
   checks:
     name: ${{ matrix.session }} ${{ matrix.arguments }} (${{ matrix.python }})
     runs-on: ubuntu-24.04
@@ -27,12 +63,6 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - { python: "3.11", session: tests, arguments: usual }
-          - { python: "3.12", session: tests, arguments: usual }
-          - { python: "3.13", session: tests, arguments: usual }
-          - { python: "3.14", session: tests, arguments: usual }
-          - { python: "3.15", session: tests, arguments: usual }
-          - { python: "3.11", session: dependencies, arguments: lowest }
           - { python: "3.11", session: lint }
           - { python: "3.11", session: types }
           - { python: "3.11", session: docs }
