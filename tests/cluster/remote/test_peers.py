@@ -150,6 +150,7 @@ def test_entity_ref_in_a_message_needs_a_known_entity_type() -> None:
             wake_entity(region)
             await until(lambda: entity_refs)
             remote_sink: ActorRef[Any] = one.resolve(uri(2, "/sink"))
+            await trio.sleep(10)  # a node that has just started accepts types that it may still spawn
             dead_letters = collect_events(other, DeadLetter)
             remote_sink.tell(Hand(entity_refs[0]))
             await until(lambda: dead_letters)
