@@ -104,7 +104,5 @@ class WakeUp:
     __slots__ = ()
 
 
-WAKE_UP = WakeUp()
-
 UNCOUNTED = frozenset({Timer, WatchedActorEnded, StopAfterQueue, StoredItem, PipedResult, WakeUp})
 """Internal items. They take no place in a bounded mailbox. Only a `PipedResult` can become a dead letter."""

@@ -62,10 +62,6 @@ class AsyncioParking(Parking):
     def __init__(self) -> None:
         self._future: ParkedFuture | None = None
 
-    @property
-    def is_parked(self) -> bool:
-        return self._future is not None
-
     def park(self, on_cancel: Callable[[], object] | None = None) -> Awaitable[object]:
         self._future = future = ParkedFuture()
         future.on_cancel = partial(self._leave, on_cancel)

@@ -51,11 +51,6 @@ class Parking(ABC):
 
     __slots__ = ()
 
-    @property
-    @abstractmethod
-    def is_parked(self) -> bool:
-        """Whether a task waits here, and is neither woken nor cancelled."""
-
     @abstractmethod
     def park(self, on_cancel: Callable[[], object] | None = None) -> Awaitable[object]:
         """Wait for the next call of `unpark`. Await the result immediately.

@@ -24,10 +24,6 @@ class TrioParking(Parking):
         self._task: Task | None = None
         self._on_cancel: Callable[[], object] | None = None
 
-    @property
-    def is_parked(self) -> bool:
-        return self._task is not None
-
     def park(self, on_cancel: Callable[[], object] | None = None) -> Awaitable[object]:
         self._task = current_task()
         self._on_cancel = on_cancel

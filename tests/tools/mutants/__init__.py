@@ -907,7 +907,7 @@ MUTANTS = [
         "W13-fields",
         "an old node runs a job without its new field",
         "workflows/releases/test_stored_values.py::test_job_of_another_release_runs_only_if_its_argument_is_understood",
-        ("AnnotationCodec.check_fields", "self._type.has_fields", "False"),
+        ("AnnotationCodec.check_fields", "self._notes.has_fields", "False"),
     ),
     _mutant(
         "W12-refusal",

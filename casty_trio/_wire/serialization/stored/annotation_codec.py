@@ -62,8 +62,8 @@ class AnnotationCodec:
         "_is_type_checked",
         "_may_change",
         "_name",
+        "_notes",
         "_prefix",
-        "_type",
         "annotation",
         "is_stored",
     )
@@ -82,7 +82,7 @@ class AnnotationCodec:
         codec.codec.register(self._holder)
         self._may_change = codec.codec.inspector.runs_program_code(annotation)
         self.is_stored: bool = True
-        self._type = NotesCodec(codec.codec, annotation)
+        self._notes = NotesCodec(codec.codec, annotation)
         self._is_type_checked = False
 
     def encode(self, value: object, *, check: bool = False) -> bytes:
@@ -106,7 +106,7 @@ class AnnotationCodec:
 
     @property
     def has_models(self) -> bool:
-        return self._type.has_models
+        return self._notes.has_models
 
     def add_notes(self, body: bytes, *, defaults: bool = False) -> bytes:
         """Return the stored form of a body. `load_argument` needs the ``defaults``."""
@@ -123,8 +123,8 @@ class AnnotationCodec:
     def _notes_codec(self) -> NotesCodec:
         if not self._is_type_checked:  # values that are only sent need no warning
             self._is_type_checked = True
-            self._codec.warn_of_nested_upcasters(self._type)
-        return self._type
+            self._codec.warn_of_nested_upcasters(self._notes)
+        return self._notes
 
     def load_argument(self, stored: bytes, *, validate: bool = False) -> Any:
         """Decode a stored argument.
@@ -151,7 +151,7 @@ class AnnotationCodec:
 
     def check_fields(self, value: object, body: bytes, stored: bytes) -> None:
         """Raise an `UnknownTypeNameError` if ``value`` lacks a field of ``body``, the result of ``upcast(stored)``."""
-        if self._type.has_fields:
+        if self._notes.has_fields:
             defaults = split_notes(stored)[0].defaults
             if problem := describe_unknown_field(
                 self._codec, self._holder(value), self._name, self._prefix + body, defaults

@@ -28,7 +28,7 @@ class JsonCodec(AnnotationCodec):
 
     def __init__(self, codec: StateCodec, module: str, owner: str, field: str) -> None:
         super().__init__(codec, module, owner, field, Any)
-        self._type = NotesCodec(codec.codec, NoneType)  # the values have no classes
+        self._notes = NotesCodec(codec.codec, NoneType)  # the values have no classes
 
     def encode(self, value: object, *, check: bool = False) -> bytes:
         try:
