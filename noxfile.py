@@ -123,6 +123,7 @@ def tests(session: nox.Session) -> None:
 
 IN_PROCESS = ["-m", f"{USUAL} and not slow"]
 LOCAL_PARTS = [*IN_PROCESS, "tests/actors", "tests/base", "tests/wire/serialization", "--ignore=tests/base/event_loop"]
+LOCAL_PARTS += ["--ignore=tests/base/test_passwords.py"]  # it takes long, and tests other layers
 STORES_AND_SCOPES = ["-k", "not asyncio or test_open_scopes", "tests/stores", "tests/actors/test_open_scopes.py"]
 SHORT_RUNS = {  # the calls of pytest for `nox -s matrix -- short`; the versions in the middle need the fewest tests
     "3.11": [],  # .ci/run uses it for all other sessions

@@ -18,7 +18,7 @@ from tests.helpers.internals import event_subscribers_of
 
 pytestmark = pytest.mark.anyio
 
-# --- Times (tests/node/test_arguments.py has the invalid values of each argument) ---------------------------------------------
+# --- Times (tests/node/test_arguments.py has the invalid values of each argument) ------------------------------------------
 
 
 @pytest.mark.parametrize("seconds", [math.nan, -1.0, True, "5"])
