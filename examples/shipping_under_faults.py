@@ -59,7 +59,7 @@ async def order_items(system: ClusteredActorSystem, customer: str, confirmations
         shipped = 0
         while not shipped:
             try:
-                shipped = await system.ask(orders, partial(Order, number), timeout=1.0)
+                shipped = await system.ask(orders, Order, number, timeout=1.0)
             except AskError:
                 await trio.sleep(0.5)
         confirmations.append(Confirmation(number, shipped))

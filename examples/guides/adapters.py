@@ -72,7 +72,7 @@ async def main() -> None:
         service = system.spawn(prices({"tea": 4, "cake": 6, "soup": 9}), "prices")
         ref = system.spawn(shop(service), "shop")
         for items in (("tea", "cake"), ("soup",)):
-            bill: str = await system.ask(ref, partial(Order, items))
+            bill = await system.ask(ref, Order, items)
             print(bill)
 
 

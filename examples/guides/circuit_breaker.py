@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 from dataclasses import dataclass, replace
-from functools import partial
 
 import anyio
 
@@ -67,11 +66,11 @@ async def main() -> None:
         ref = system.spawn(gateway(Breaker(rest=1)), "gateway")
 
         for _ in range(3):
-            print(await system.ask(ref, partial(Call, False)))
+            print(await system.ask(ref, Call, False))
         print(f"state: {await system.ask(ref, GetState)}")
-        print(await system.ask(ref, partial(Call, True)))
+        print(await system.ask(ref, Call, True))
         await anyio.sleep(1.1)
-        print(await system.ask(ref, partial(Call, True)))
+        print(await system.ask(ref, Call, True))
         print(f"state: {await system.ask(ref, GetState)}")
 
 

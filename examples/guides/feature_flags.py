@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
-from functools import partial
 
 import anyio
 
@@ -61,12 +60,12 @@ async def main() -> None:
         await systems[0].wait_for(3)
 
         ref = systems[2].spawn(shop(systems[2]), "shop")
-        bought: str = await systems[2].ask(ref, partial(Order, "tea"))
+        bought = await systems[2].ask(ref, Order, "tea")
         print(bought)
         async with ClusterClient([systems[0].self_node.address], "shop") as client:
             await client.data.flag("gift-wrapping").switch(True, write="all")
         while bought == "tea":
-            bought = await systems[2].ask(ref, partial(Order, "tea"))
+            bought = await systems[2].ask(ref, Order, "tea")
         print(bought)
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 from dataclasses import dataclass
-from functools import partial
 
 import anyio
 
@@ -69,7 +68,7 @@ async def main() -> None:
         for name in ("ann", "bob"):
             ref.tell(Hire(name))
         for description in ("the dishes", "the floor", "the windows"):
-            await system.ask(ref, partial(Task, description))
+            await system.ask(ref, Task, description)
         await anyio.sleep(0.1)
         print(system.tree())
 

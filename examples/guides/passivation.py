@@ -76,10 +76,10 @@ async def main() -> None:
             accounts.tell(Deposit(name, 30))
             await anyio.sleep(0.05)
         accounts.tell(Deposit("ann", 40))
-        total: int = await system.ask(accounts, lambda r: GetBalance("ann", r))
+        total = await system.ask(accounts, GetBalance, "ann")
         print(f"ann has {total}")
         accounts.tell(Deposit("ann", 1))  # ann is being passivated: the message waits until she runs again
-        total = await system.ask(accounts, lambda r: GetBalance("ann", r))
+        total = await system.ask(accounts, GetBalance, "ann")
         print(f"ann has {total}")
 
 

@@ -58,7 +58,7 @@ async def main() -> None:
         ref = system.spawn(store("db://local"), "store")
         for key in ("a", "b"):
             ref.tell(Save(key, system.dead_letters))
-        place: str = await system.ask(ref, lambda r: Save("c", reply_to=r))
+        place = await system.ask(ref, Save, "c")
         print(f"the last is at {place}")
 
 

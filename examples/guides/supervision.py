@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import os
 from dataclasses import dataclass
-from functools import partial
 
 import anyio
 
@@ -60,7 +59,7 @@ async def main() -> None:
         ref = system.spawn(supervised(), "worker")
         for text in ("sweep", "wash", "typo", "iron", "leak", "sweep", "fire"):
             try:
-                done: int = await system.ask(ref, partial(Job, text))
+                done = await system.ask(ref, Job, text)
                 print(f"{text}: {done}")
             except casty.errors.ActorFailedError as error:
                 print(f"{text}: {error.__cause__!r}")

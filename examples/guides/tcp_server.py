@@ -104,7 +104,7 @@ class Lines:
 
 def connection(system: ClusteredActorSystem, lines: Lines) -> Behavior[ConnectionMessage]:
     async def join(ctx: ActorContext[ConnectionMessage], room: ActorRef[RoomMessage]) -> None:
-        joined: Joined = await system.ask(room, lambda reply_to: Join(ctx.self, reply_to), timeout=30)
+        joined = await system.ask(room, Join, ctx.self, timeout=30)
         ctx.watch(joined.instance)
 
     async def read(ctx: ActorContext[ConnectionMessage], room: ActorRef[RoomMessage]) -> None:

@@ -84,7 +84,7 @@ async def sell(folder: Path, sales: list[tuple[str, str, int]]) -> None:
             system.spawn(Behaviors.projection(totals.add, Sold, on_reset=totals.clear), "totals")
             tills = {name: system.spawn(till(name), name) for name in ("north", "south")}
             for name, item, count in sales:
-                print(await system.ask(tills[name], lambda r, item=item, count=count: Sell(item, count, r)))
+                print(await system.ask(tills[name], Sell, item, count))
             await wait_caught_up(system)
         print("totals:", ", ".join(f"{sold} {item}" for item, sold in totals.rows()))
 
