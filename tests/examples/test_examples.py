@@ -5,6 +5,9 @@ processes: `run.py` starts the others, and `run.out` contains the output of all 
 """
 
 import re
+import shutil
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -20,14 +23,19 @@ from tests.cluster.membership.simulated_clusters import cluster, run
 from tests.helpers.run_program import run_program
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
-SIMULATIONS = {"shipping_under_faults.py"}
+NURSERIES = EXAMPLES / "nurseries"
+ONLY_TRIO = {EXAMPLES / "shipping_under_faults.py", *NURSERIES.glob("*.py")}
 ENDLESS = {EXAMPLES / "chat", EXAMPLES / "dashboard", EXAMPLES / "imports"}  # they have tests of their own
 
 
 def programs() -> Iterator[Path]:
     for path in sorted(EXAMPLES.rglob("*.py")):
         runner = path.with_name("run.py")
-        if not path.name.startswith("_") and path.parent not in ENDLESS and (path == runner or not runner.exists()):
+        if (
+            not path.name.startswith(("_", "test_"))
+            and path.parent not in ENDLESS
+            and (path == runner or not runner.exists())
+        ):
             yield path
 
 
@@ -38,7 +46,7 @@ def programs() -> Iterator[Path]:
     [
         pytest.param(program, loop, id=f"{program.relative_to(EXAMPLES)}-{loop}")
         for program in programs()
-        for loop in (["trio"] if program.name in SIMULATIONS else ["trio", "asyncio"])
+        for loop in (["trio"] if program in ONLY_TRIO else ["trio", "asyncio"])
     ],
 )
 def test_example_prints_the_expected_output(program: Path, loop: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -48,11 +56,21 @@ def test_example_prints_the_expected_output(program: Path, loop: str, monkeypatc
     assert run_program(program) == expected.read_text(encoding="utf-8")
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("app", [path.name for path in programs() if path.parent == NURSERIES])
+def test_copied_tests_of_a_nursery_app_pass(app: str, tmp_path: Path) -> None:
+    """The copy has neither our settings of pytest nor our `conftest.py`."""
+    copy = shutil.copytree(NURSERIES, tmp_path / "examples" / "nurseries")
+    command = [sys.executable, "-m", "pytest", "-W", "error", "-p", "no:asyncio", str(copy / f"test_{app}")]
+    result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=100, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
 def test_every_example_takes_its_event_loop_from_the_variable() -> None:
     for path in EXAMPLES.rglob("*.py"):
         text = path.read_text(encoding="utf-8")
         assert text.count("anyio.run(") == text.count("backend=loop") + text.count('backend=os.environ.get("CASTY_LOOP"')
-        assert path.name in SIMULATIONS or not re.search(r"^(import|from) (trio|asyncio)\b", text, re.MULTILINE)
+        assert path in ONLY_TRIO or not re.search(r"^(import|from) (trio|asyncio)\b", text, re.MULTILINE)
 
 
 def test_every_expected_output_belongs_to_an_example() -> None:

@@ -1,19 +1,18 @@
 """A chat server over TCP: an actor for each connection, and sharded rooms that keep their players after a restart or a move.
 
 A player sends the name of a room in the first line. Each further line goes to all players in that room.
+
+python examples/nurseries/chat_server.py       # two scripted players
+python examples/nurseries/chat_server.py 4000  # serves this port until Ctrl-C
 """
 
-from __future__ import annotations
-
 import logging
-import os
+import sys
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
-import anyio
-from anyio.abc import ByteStream, SocketAttribute
-from anyio.streams.buffered import BufferedByteReceiveStream
+import trio
 
 from casty_trio import (
     ActorContext,
@@ -27,6 +26,7 @@ from casty_trio import (
     Terminated,
 )
 
+HOST = "127.0.0.1"
 MAX_LINE_BYTES = 1024
 SOCKET_TIMEOUT = 10.0
 
@@ -90,16 +90,23 @@ def room(name: str) -> Behavior[RoomMessage]:
 class Lines:
     """Reads and writes a stream in lines."""
 
-    def __init__(self, stream: ByteStream) -> None:
+    def __init__(self, stream: trio.SocketStream) -> None:
         self._stream = stream
-        self._buffered = BufferedByteReceiveStream(stream)
+        self._buffered = b""
 
     async def read(self) -> str:
-        return (await self._buffered.receive_until(b"\n", MAX_LINE_BYTES)).decode().strip()
+        while b"\n" not in self._buffered:
+            if len(self._buffered) == MAX_LINE_BYTES:
+                raise ValueError("the line is too long")
+            if not (chunk := await self._stream.receive_some(MAX_LINE_BYTES - len(self._buffered))):
+                raise EOFError
+            self._buffered += chunk
+        line, _, self._buffered = self._buffered.partition(b"\n")
+        return line.decode().strip()
 
     async def write(self, text: str) -> None:
-        with anyio.fail_after(SOCKET_TIMEOUT):  # a player who does not read loses the connection
-            await self._stream.send(f"{text}\n".encode())
+        with trio.fail_after(SOCKET_TIMEOUT):  # a player who does not read loses the connection
+            await self._stream.send_all(f"{text}\n".encode())
 
 
 def connection(system: ClusteredActorSystem, lines: Lines) -> Behavior[ConnectionMessage]:
@@ -108,13 +115,13 @@ def connection(system: ClusteredActorSystem, lines: Lines) -> Behavior[Connectio
         ctx.watch(joined.instance)
 
     async def read(ctx: ActorContext[ConnectionMessage], room: ActorRef[RoomMessage]) -> None:
-        with suppress(anyio.IncompleteRead, anyio.BrokenResourceError, anyio.ClosedResourceError):
+        with suppress(EOFError, trio.BrokenResourceError, trio.ClosedResourceError):
             while True:
                 await room.send(Say(await lines.read()))  # waits while the room is busy, so TCP slows the player down
         await ctx.self.send(Disconnected())
 
     async def run(ctx: ActorContext[ConnectionMessage], mailbox: MailboxReceiveChannel[ConnectionMessage]) -> None:
-        with anyio.fail_after(SOCKET_TIMEOUT):
+        with trio.fail_after(SOCKET_TIMEOUT):
             room: ActorRef[RoomMessage] = system.entity_ref("room", await lines.read())
         await join(ctx, room)
         await lines.write("* joined")
@@ -132,14 +139,19 @@ def connection(system: ClusteredActorSystem, lines: Lines) -> Behavior[Connectio
     return Behaviors.task(run, on_terminated=lambda signal: RoomLost())
 
 
-async def serve(system: ClusteredActorSystem, stream: ByteStream) -> None:
-    """Serve one connection, and close it when its actor has stopped or failed."""
-    async with stream:
-        await system.wait_stopped(system.spawn(connection(system, Lines(stream)), mailbox=Mailbox(1000)))
+async def serve(system: ClusteredActorSystem, stream: trio.SocketStream) -> None:
+    """Serve one connection until its actor stops or fails. Then Trio closes the stream."""
+    await system.wait_stopped(system.spawn(connection(system, Lines(stream)), mailbox=Mailbox(1000)))
+
+
+async def start_server(nursery: trio.Nursery, system: ClusteredActorSystem, port: int = 0) -> int:
+    """Accept players in the nursery, and return the port."""
+    listeners = await nursery.start(partial(trio.serve_tcp, partial(serve, system), port, host=HOST))
+    return int(listeners[0].socket.getsockname()[1])
 
 
 async def play(port: int) -> None:
-    async with await anyio.connect_tcp("127.0.0.1", port) as first, await anyio.connect_tcp("127.0.0.1", port) as second:
+    async with await trio.open_tcp_stream(HOST, port) as first, await trio.open_tcp_stream(HOST, port) as second:
         players = {"ann": Lines(first), "bob": Lines(second)}
         for name, lines in players.items():
             await lines.write("kitchen")
@@ -150,17 +162,19 @@ async def play(port: int) -> None:
                 print(f"{name} reads: {await lines.read()}")
 
 
-async def main() -> None:
-    async with ClusteredActorSystem("chat") as system:
+async def main(port: int | None) -> None:
+    async with ClusteredActorSystem("chat") as system, trio.open_nursery() as nursery:
         system.spawn(Behaviors.sharded(room), "room")
-        listener = await anyio.create_tcp_listener(local_host="127.0.0.1")
-        async with listener, anyio.create_task_group() as tasks:
-            tasks.start_soon(listener.serve, partial(serve, system))
-            await play(listener.extra(SocketAttribute.local_port))
-            tasks.cancel_scope.cancel()
+        if port is None:
+            await play(await start_server(nursery, system))
+            nursery.cancel_scope.cancel()
+        else:
+            print(f"Connect with: nc {HOST} {await start_server(nursery, system, port)}")
 
 
 if __name__ == "__main__":
-    loop = os.environ.get("CASTY_LOOP", "trio")  # or "asyncio"
     logging.getLogger("casty_trio").setLevel("CRITICAL")  # otherwise it logs the intended failure
-    anyio.run(main, backend=loop)
+    try:
+        trio.run(main, int(sys.argv[1]) if len(sys.argv) > 1 else None)
+    except* KeyboardInterrupt:
+        print("Interrupted")
