@@ -19,7 +19,9 @@ from casty_trio import (
     Entity,
     OneForOneStrategy,
     Queue,
+    ServiceKey,
     SyncClient,
+    Topic,
 )
 from casty_trio._durable.entities.options import options_of
 from casty_trio.errors import SettingsError
@@ -116,3 +118,15 @@ async def test_local_system_stores_values_with_its_converter() -> None:
             ref = system.spawn(Behaviors.durable_state(initial_state=Wallet(Money(0)), on_command=add, entity_id="ann"))
             cents: int = await system.ask(ref, lambda reply_to: reply_to)
             assert cents == expected
+
+
+def test_actor_at_refuses_a_service_key() -> None:
+    key: Any = ServiceKey("payments")
+    with pytest.raises(SettingsError, match="path"):
+        ActorSystem().actor_at(key)
+
+
+def test_follow_with_a_topic_names_follow_topic() -> None:
+    topic: Any = Topic("prices")
+    with pytest.raises(SettingsError, match="follow_topic"):
+        ClusterClient([("127.0.0.1", 1)], "shop").follow(topic)

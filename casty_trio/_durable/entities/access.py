@@ -7,10 +7,12 @@ from collections.abc import AsyncIterator
 from typing import Any, TypeVar
 
 from casty_trio._base.interfaces.context import EntityShape
+from casty_trio._base.interfaces.pubsub import Topic
 from casty_trio._durable.entities.entity import Entity
 from casty_trio._durable.entities.gateway import EntityGateway
 from casty_trio._durable.entities.history import EntityEvents
 from casty_trio._durable.entities.proxy import new_proxy, target_of
+from casty_trio.errors import SettingsError
 
 E = TypeVar("E", bound=EntityShape)
 T = TypeVar("T")
@@ -91,4 +93,6 @@ class EntityAccess(ABC):
             >>> async for number, line in system.follow(ann, Line, after=17):
             ...     print(number, line.amount)
         """
+        if isinstance(entity, Topic):
+            raise SettingsError("follow needs an entity: for a topic, use client.follow_topic or system.pubsub.follow")
         return EntityEvents(target_of(entity), event_types, after, follows=True)
