@@ -311,6 +311,8 @@ def test_invalid_ref_loses_only_its_message(ref: tuple[int, bytes]) -> None:
 
     async def program(sim: Simulation, node: ClusteredActorSystem, client: ClusterClient, carts: Any) -> None:
         code, payload = ref
+        if code == refs.ENTITY:
+            await trio.sleep(10)  # a node that has just started accepts types that it may still spawn
         before = node.report().dead_letters
         async with linked(sim) as link:
             body = pack(
