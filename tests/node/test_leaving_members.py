@@ -129,3 +129,29 @@ def test_asks_of_a_broadcast_succeed_while_a_member_leaves(leaver: str, stays: b
 
     simulate(scenario, seed=1)
     assert counts == {2, 3}
+
+
+def test_ask_of_a_broadcast_omits_a_member_that_leaves_before_its_reply() -> None:
+    """C8."""
+
+    def counter(seconds: float) -> Behavior[Count]:
+        async def count(ctx: ActorContext[Count], message: Count) -> None:
+            await anyio.sleep(seconds)
+            message.reply_to.tell(1)
+
+        return Behaviors.receive(count)
+
+    async def run_leaver(sim: Simulation) -> None:
+        async with node(sim, "b") as system:
+            system.spawn(Behaviors.broadcasted(counter(500)), "counter")
+            await system.wait_for(2)
+            await anyio.sleep(3)
+
+    async def scenario(sim: Simulation) -> None:
+        async with node(sim, "a") as system, anyio.create_task_group() as tasks:
+            everyone = system.spawn(Behaviors.broadcasted(counter(0)), "counter")
+            tasks.start_soon(run_leaver, sim)
+            await system.wait_for(2)
+            assert await system.ask(everyone, Count, timeout=60) == (1,)
+
+    simulate(scenario, seed=1)

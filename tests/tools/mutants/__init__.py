@@ -1206,8 +1206,8 @@ MUTANTS = [
     ),
     _mutant(
         "C8-mailboxes",
-        "a leaving node does not wait for the mailboxes of its services",
-        "node/test_planned_stop_on_both_loops.py::test_a_planned_stop_handles_the_accepted_messages",
+        "a leaving node stops its singletons before it waits for the mailboxes of its services",
+        "node/test_planned_stop_on_both_loops.py::test_a_service_handles_its_messages_before_the_singletons_stop",
         ("MemberLifeCycle._drain_mailboxes", "self._drain.wait(..., is_last=False)", "checkpoint()"),
     ),
     _mutant(
@@ -1237,7 +1237,7 @@ MUTANTS = [
     _mutant(
         "C8-broadcast",
         "a member that leaves fails the asks of a broadcast",
-        "node/test_leaving_members.py::test_asks_of_a_broadcast_succeed_while_a_member_leaves",
+        "node/test_leaving_members.py::test_ask_of_a_broadcast_omits_a_member_that_leaves_before_its_reply",
         ("AllMembersRef._has_left", "not is_up", "False"),
     ),
     _mutant(
