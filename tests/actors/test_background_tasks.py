@@ -53,7 +53,7 @@ async def test_actor_handles_messages_while_its_task_runs(with_child: bool) -> N
 
 @pytest.mark.parametrize("how", ["stop", "own stop", "failure", "restart", "shutdown"])
 @pytest.mark.parametrize("pipe", [False, True])
-async def test_stop_and_restart_cancel_tasks_before_the_hooks_run(how: str, pipe: bool) -> None:
+async def test_stop_and_restart_cancel_tasks_before_the_hooks_run(how: str, pipe: bool, autojump_clock: MockClock) -> None:
     """L13: the actor never receives the result of a cancelled pipe."""
     log: Log = []
 

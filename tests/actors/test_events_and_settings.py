@@ -182,7 +182,7 @@ async def test_high_water_event_is_published_again_after_the_mailbox_was_emptied
         assert published[1] == 2 * published[0] > 0
 
 
-async def test_high_water_event_counts_stashed_messages() -> None:
+async def test_high_water_event_counts_stashed_messages(autojump_clock: MockClock) -> None:
     """L14: also if the actor stashes each message before the next one is sent."""
     async with checked_system(settings=ActorSettings(high_water=10)) as system:
         events = collect_events(system, MailboxHighWater)
