@@ -309,7 +309,7 @@ async def test_later_reason_why_the_store_is_unavailable_is_logged(
         await anyio.sleep(1)
         store.reason = "refused"
         await anyio.sleep(600)
-    assert [caplog.text.count(reason) for reason in ("stopped", "refused")] == [1, 1]
+    assert [caplog.text.count(f"ConnectionError: {reason}") for reason in ("stopped", "refused")] == [1, 1]
 
 
 async def test_store_that_accepts_claims_but_no_commits_is_reported_once(
