@@ -1,12 +1,16 @@
-"""A million entities on one node, of which 50 000 can run at a time: the memory, and the entities per second.
+"""A million entities on one node, of which 50 000 can run at a time: memory, speed, and the collector's longest pause.
 
-python -m tests.tools.bench.programs.passivation [ENTITIES [LIMIT]]
+python -m tests.tools.bench.programs.passivation [ENTITIES [LIMIT [tuned]]]
+
+With ``tuned``, the garbage collector has the settings that the guide to troubleshooting recommends.
 """
 
 from __future__ import annotations
 
 import gc
 import sys
+import time
+from functools import partial
 
 import trio
 
@@ -55,7 +59,25 @@ class Totals:
         return Behaviors.receive(receive)
 
 
-async def main(entities: int, limit: int) -> None:
+class CollectorPauses:
+    """Times the runs of the garbage collector.
+
+    Attributes:
+        longest: the longest run so far, in seconds.
+    """
+
+    def __init__(self) -> None:
+        self.longest: float = 0.0
+        self._started_at = 0.0
+
+    def record(self, phase: str, info: dict[str, int]) -> None:
+        if phase == "start":
+            self._started_at = time.perf_counter()
+        else:
+            self.longest = max(self.longest, time.perf_counter() - self._started_at)
+
+
+async def main(entities: int, limit: int, *, is_tuned: bool) -> None:
     result: Result = {}
     totals = Totals()
     async with ClusteredActorSystem(name=SYSTEM, host="127.0.0.1", port=0, node_id="node-1") as system:
@@ -63,6 +85,11 @@ async def main(entities: int, limit: int) -> None:
         counters: ActorRef[ShardEnvelope[Message]] = system.spawn(sharded, SHARD_TYPE)
         await system.wait_for(1)
         gc.collect()
+        if is_tuned:
+            gc.set_threshold(20_000, 5, 1_000)
+            gc.freeze()
+        pauses = CollectorPauses()
+        gc.callbacks.append(pauses.record)
         memory = running = 0.0
         with timed(result, "entities_per_s", entities):
             for number in range(entities):
@@ -72,14 +99,16 @@ async def main(entities: int, limit: int) -> None:
                     await system.ask(counters, lambda r, one=entity_id: ShardEnvelope(one, Get(r)), timeout=60.0)
                     running = max(running, system.report().type(SHARD_TYPE).running)
                     memory = max(memory, resident_kib())
-        check(totals.messages, entities)
-        check(totals.started, entities)
         result["max_live"], result["max_mib"] = running, memory / 1024
-        if memory > MAX_KIB:
-            raise AssertionError(f"{entities} entities, {limit} at a time, take {memory / 1024:.0f} MiB")
-        print_result(result)
+        result["longest_pause_s"] = pauses.longest
+    check(totals.messages, entities)  # only after the block: the last ask may overtake the messages for other entities
+    check(totals.started, entities)
+    if memory > MAX_KIB:
+        raise AssertionError(f"{entities} entities, {limit} at a time, take {memory / 1024:.0f} MiB")
+    print_result(result)
 
 
 if __name__ == "__main__":
     entities = int(sys.argv[1]) if len(sys.argv) > 1 else ENTITIES
-    trio.run(main, entities, int(sys.argv[2]) if len(sys.argv) > 2 else LIMIT)
+    limit = int(sys.argv[2]) if len(sys.argv) > 2 else LIMIT
+    trio.run(partial(main, entities, limit, is_tuned=sys.argv[3:] == ["tuned"]))

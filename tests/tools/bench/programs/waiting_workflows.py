@@ -24,6 +24,8 @@ from tests.tools.bench.programs.serving import new_store
 
 WORKFLOWS = 100_000
 WOKEN_EVERY = 100
+VARYING_BLOCKS = 5_000
+"""The allocated blocks of an idle node rise and fall by nearly this number. A small leak shows only in a large run."""
 QUIET_SECONDS = 35
 """Seconds to wait. This is longer than any timer that a node sets for a workflow that has work."""
 
@@ -91,7 +93,7 @@ async def start_all(store: str, count: int) -> None:
                     await anyio.sleep(1)
             result |= memory(system, moment)
             print_result(result)
-        if result["all_blocks"] - result["half_blocks"] > count / 10:
+        if result["all_blocks"] - result["half_blocks"] > max(count / 10, VARYING_BLOCKS):
             raise AssertionError("waiting workflows keep objects in memory")
 
 
