@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import math
 from collections.abc import Awaitable, Callable
 from typing import Any
@@ -22,6 +23,7 @@ from casty_trio import (
     ShardEnvelope,
 )
 from casty_trio._base.errors import SelfAskError
+from casty_trio._cluster.sharding.entities.local_entities import HostedEntity
 from casty_trio.errors import AskError, AskTimeoutError, UsageError
 from casty_trio.events import DeadLetter, Lagged
 from casty_trio.settings import EntitySettings
@@ -581,6 +583,20 @@ def test_each_new_entity_above_the_limit_passivates_the_oldest() -> None:
             await trio.sleep(0.01)
             assert diary.living == {(f"{each}", 1) for each in range(max(1, number - 9), number + 1)}
         assert len(diary.lines) == 199
+
+    run(body, passivation=Passivation(limit=10))
+
+
+def test_idle_checks_keep_no_stopped_entity_in_memory() -> None:
+    """S7: otherwise, a node would keep up to three times its limit."""
+
+    async def body(system: ClusteredActorSystem, region: Region, diary: Diary) -> None:
+        for number in range(75):
+            send(region, f"visitor-{number}", number)
+            await trio.sleep(1)
+        gc.collect()
+        kept = [each for each in gc.get_objects() if type(each) is HostedEntity and each.entity_id.startswith("visitor-")]
+        assert len(kept) == 10
 
     run(body, passivation=Passivation(limit=10))
 

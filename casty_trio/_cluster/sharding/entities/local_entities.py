@@ -124,6 +124,7 @@ class HostedEntity(HostedActor):
         entities: the entities of the same type on this node.
         paused: takes the entity's messages while the actor stops; None otherwise.
         cancelled: whether the actor's task was cancelled.
+        last_idle_check: the number of its messages, and for how many checks of the `Passivator` it has been the same.
     """
 
     __slots__ = (
@@ -134,6 +135,7 @@ class HostedEntity(HostedActor):
         "entities",
         "entity_id",
         "fencing_token",
+        "last_idle_check",
         "mailbox",
         "paused",
         "ref",
@@ -150,6 +152,7 @@ class HostedEntity(HostedActor):
         self.cluster: int = cluster.state.cluster
         self.paused: PausedEntity | None = None
         self.cancelled: bool = False
+        self.last_idle_check: tuple[int, int] | None = None
         self._lost_changes = False
         self._in_use_at = -math.inf  # when `has_open_work` has last found messages that may cancel the stop
         self.mailbox: EntityMailbox = EntityMailbox(

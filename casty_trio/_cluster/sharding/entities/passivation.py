@@ -32,6 +32,7 @@ class PassivationCandidate(Protocol):
 
     entity_id: str
     cell: ActorCell[Any]
+    last_idle_check: tuple[int, int] | None
 
     @property
     def paused(self) -> object | None: ...
@@ -71,26 +72,28 @@ class Passivator(Generic[E]):
 
     async def _passivate_idle(self) -> None:
         """Regularly passivate the entities that have got no message within the idle timeout. Ends when no entity is left."""
-        # Messages cost nothing extra: every actor counts them in any case, and each check compares the counts.
-        unchanged: dict[E, tuple[int, int]] = {}  # number of messages, and for how many checks it has been the same
         while self._entities():
             await anyio.sleep(max(self._idle_time / CHECKS, MIN_INTERVAL))
-            before, unchanged = unchanged, {}
-            for position, entity in enumerate(self._entities()):
-                if position % CHECKED_TOGETHER == 0:
-                    await checkpoint()
-                if entity.cell.ended or entity.paused is not None:
-                    continue
-                last_count, checks = before.get(entity, (-1, 0))
-                count = entity.cell.mailbox.sent - entity.cell.dispatcher.own_messages
-                # A periodic timer may run at every check. The passivation waits for the end of its handler.
-                is_busy = entity.cell.busy_since is not None and not entity.cell.dispatcher.is_last_message_own
-                is_used = count != last_count or is_busy or entity.has_unfinished_messages()
-                if is_used or checks + 1 < CHECKS:
-                    unchanged[entity] = count, 0 if is_used else checks + 1
-                else:
-                    self._passivate(entity)
+            await self._check_entities()
         self.needs_idle_checks = True
+
+    async def _check_entities(self) -> None:
+        # Messages cost nothing extra: every actor counts them in any case, and each check compares the counts.
+        for position, entity in enumerate(self._entities()):
+            if position % CHECKED_TOGETHER == 0:
+                await checkpoint()
+            last_count, checks = entity.last_idle_check or (-1, 0)
+            entity.last_idle_check = None
+            if entity.cell.ended or entity.paused is not None:
+                continue
+            count = entity.cell.mailbox.sent - entity.cell.dispatcher.own_messages
+            # A periodic timer may run at every check. The passivation waits for the end of its handler.
+            is_busy = entity.cell.busy_since is not None and not entity.cell.dispatcher.is_last_message_own
+            is_used = count != last_count or is_busy or entity.has_unfinished_messages()
+            if is_used or checks + 1 < CHECKS:
+                entity.last_idle_check = count, 0 if is_used else checks + 1
+            else:
+                self._passivate(entity)
 
     def add(self, entity: E) -> None:
         """Count an entity that starts or resumes. If there are too many, passivate the least recently used one."""
