@@ -1,8 +1,6 @@
 """A million entities on one node, of which 50 000 can run at a time: memory, speed, and the collector's longest pause.
 
-python -m tests.tools.bench.programs.passivation [ENTITIES [LIMIT [tuned]]]
-
-With ``tuned``, the garbage collector has the settings that the guide to troubleshooting recommends.
+python -m tests.tools.bench.programs.passivation [ENTITIES [LIMIT]]
 """
 
 from __future__ import annotations
@@ -10,7 +8,6 @@ from __future__ import annotations
 import gc
 import sys
 import time
-from functools import partial
 
 import trio
 
@@ -77,7 +74,7 @@ class CollectorPauses:
             self.longest = max(self.longest, time.perf_counter() - self._started_at)
 
 
-async def main(entities: int, limit: int, *, is_tuned: bool) -> None:
+async def main(entities: int, limit: int) -> None:
     result: Result = {}
     totals = Totals()
     async with ClusteredActorSystem(name=SYSTEM, host="127.0.0.1", port=0, node_id="node-1") as system:
@@ -85,9 +82,6 @@ async def main(entities: int, limit: int, *, is_tuned: bool) -> None:
         counters: ActorRef[ShardEnvelope[Message]] = system.spawn(sharded, SHARD_TYPE)
         await system.wait_for(1)
         gc.collect()
-        if is_tuned:
-            gc.set_threshold(20_000, 5, 1_000)
-            gc.freeze()
         pauses = CollectorPauses()
         gc.callbacks.append(pauses.record)
         memory = running = 0.0
@@ -111,4 +105,4 @@ async def main(entities: int, limit: int, *, is_tuned: bool) -> None:
 if __name__ == "__main__":
     entities = int(sys.argv[1]) if len(sys.argv) > 1 else ENTITIES
     limit = int(sys.argv[2]) if len(sys.argv) > 2 else LIMIT
-    trio.run(partial(main, entities, limit, is_tuned=sys.argv[3:] == ["tuned"]))
+    trio.run(main, entities, limit)
