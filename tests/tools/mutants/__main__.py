@@ -65,6 +65,9 @@ def verdict(folder: Path, mutant: Mutant) -> str:
         done = pytest(folder, mutant.test)
     except MismatchError as error:
         return f"does not apply: {error}"
+    except subprocess.TimeoutExpired:  # the test passes without the mutant, so it hangs in a way that pytest cannot end
+        print(f"{mutant.name} has made its test hang", flush=True)
+        return "killed"
     finally:
         for path, content in reversed(originals):
             path.write_bytes(content)
