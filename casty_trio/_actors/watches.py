@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import math
+from collections import OrderedDict
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 import anyio
 
@@ -16,6 +17,16 @@ if TYPE_CHECKING:
     from casty_trio._base.refs.ref import ActorRef
 
 
+KEPT_ADAPTERS: Final = 1_000
+"""How many adapters of one actor stay reachable for other processes at any age."""
+
+ADAPTER_LIFETIME: Final = 600.0
+"""Seconds for which each further adapter stays reachable after it was last sent or used."""
+
+MAX_ADAPTERS: Final = 100_000
+"""The most adapters of one actor that other processes can reach. The least recently used one is forgotten first."""
+
+
 @dataclass(eq=False, repr=False, slots=True)
 class Watches:
     """The death watches of one actor, in both directions: its watchers, and the actors that it watches.
@@ -24,7 +35,9 @@ class Watches:
         watchers: the actors, asks and nodes that are notified when the actor ends.
         adapter_watchers: the watchers of adapters, each with its adapter. They are notified also when the actor restarts.
         first_adapter: the lowest possible number of an adapter that was made since the last restart.
-        adapters: the `AdapterRef`s that other processes can reach, by number.
+        adapters: the `AdapterRef`s that other processes can reach, by number, each with the time of its last use. The
+            least recently used one is first. None before the first.
+        last_forgotten: the highest number of an adapter that was removed from `adapters`.
         watching: the watched actors, each with the ref that the program passed to `watch`. A notice about any other actor
             is outdated and ignored.
         _instances: the watched actors behind each `LastingRef` that the program passed to `watch`.
@@ -35,7 +48,8 @@ class Watches:
     watchers: dict[Watcher, None] = field(default_factory=lambda: {})
     adapter_watchers: dict[tuple[Watcher, ActorRef[Any]], None] = field(default_factory=lambda: {})
     first_adapter: int = 0
-    adapters: dict[int, Any] = field(default_factory=lambda: {})
+    adapters: OrderedDict[int, tuple[Any, float]] | None = None
+    last_forgotten: int = 0
     watching: dict[ActorRef[Any], ActorRef[Any]] = field(default_factory=lambda: {})
     _instances: dict[LastingRef[Any], dict[ActorRef[Any], None]] = field(default_factory=lambda: {})
     _ended: anyio.Event | None = None
@@ -93,6 +107,27 @@ class Watches:
         if self._ended is None:
             self._ended = anyio.Event()
         await self._ended.wait()
+
+    def keep_adapter(self, number: int, adapter: object, now: float) -> None:
+        """Record that an adapter was sent to another process, or was used by one. Forget the adapters beyond the limits."""
+        adapters = self.adapters = self.adapters or OrderedDict()
+        adapters[number] = adapter, now
+        adapters.move_to_end(number)
+        while len(adapters) > KEPT_ADAPTERS:
+            oldest, (_, used_at) = next(iter(adapters.items()))
+            if len(adapters) <= MAX_ADAPTERS and now < used_at + ADAPTER_LIFETIME:
+                break
+            del adapters[oldest]
+            self.last_forgotten = max(self.last_forgotten, oldest)
+
+    def find_adapter(self, number: int) -> Any:
+        """Return the `AdapterRef` with a number, if other processes can reach it; otherwise None."""
+        if self.adapters is not None and number in self.adapters:
+            return self.adapters[number][0]
+        if number > self.last_forgotten:
+            return None
+        # A subscription to a quiet topic must outlast any number of other adapters.
+        return next((adapter for _, adapter in self.adapter_watchers if adapter.address.incarnation == number), None)
 
     def start_instance(self, first_adapter: int) -> None:
         """Record a restart: adapters with a number below ``first_adapter`` belong to previous instances."""

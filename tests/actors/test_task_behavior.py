@@ -11,6 +11,7 @@ import pytest
 from anyio.lowlevel import checkpoint
 
 from casty_trio import (
+    ActorContext,
     ActorSystem,
     Behavior,
     Behaviors,
@@ -536,3 +537,21 @@ async def test_end_of_the_channel_that_the_function_does_not_catch_is_logged(cap
         system.spawn(Behaviors.task(run), "batcher")
         await wait_all_tasks_blocked()
     assert "the task of /batcher has ended by the EndOfChannel" in caplog.text
+
+
+async def test_task_that_has_raised_restarts_although_its_strategy_resumes() -> None:
+    """L17: its state has ended with its function, so the hooks run, and the limit applies."""
+    restarts: list[int] = []
+
+    async def add(ctx: ActorContext[str], mailbox: MailboxReceiveChannel[str]) -> None:
+        async for text in mailbox:
+            int(text)
+
+    strategy = OneForOneStrategy(max_restarts=2, decider=lambda _: Directive.resume)
+    behavior = Behaviors.with_lifecycle(Behaviors.task(add), post_restart=lambda ctx: restarts.append(1))
+    async with ActorSystem() as system:
+        adder = system.spawn(Behaviors.supervise(behavior, strategy))
+        for text in "xxxxx":
+            adder.tell(text)
+        await system.wait_stopped(adder)
+    assert len(restarts) == 2

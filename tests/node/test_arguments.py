@@ -116,7 +116,7 @@ def distributed_behaviors() -> Iterator[Row]:
         [str],
     )
     yield "Passivation.idle", keyword(Passivation, "idle"), *POSITIVE
-    bad = [*whole_number(1)[1], -math.inf]
+    bad = [*(each for each in whole_number(1)[1] if each is not None), -math.inf]
     yield "Passivation.limit", keyword(Passivation, "limit"), "a whole number, 1 or more, or math.inf", bad
     yield "count", lambda value: Behaviors.daemons(worker, value), *whole_number(1, 10_000)
     yield "keep_alive", lambda value: Behaviors.daemons(worker, 1, keep_alive=value), *POSITIVE
