@@ -127,3 +127,24 @@ async def test_circle_of_a_send_and_an_ask_fails_the_ask(autojump_clock: MockClo
 
     await crawl.run(Behaviors.receive(flood), ask)
     assert (crawl.pages, crawl.errors) == (list(range(5)), [])
+
+
+async def test_ask_whose_reply_ref_was_passed_on_closes_no_circle_of_sends(autojump_clock: MockClock) -> None:
+    crawl = Crawl()
+
+    async def delegate(ctx: ActorContext[Any], reply_to: ActorRef[int]) -> None:
+        async def reply() -> None:
+            await anyio.sleep(1)
+            reply_to.tell(7)
+
+        ctx.start_soon(reply)
+        for page in range(5):
+            await crawl.send(crawl.crawler, page)
+
+    async def ask(ctx: ActorContext[Any]) -> None:
+        fetcher: ActorRef[Any] = crawl.fetcher
+        crawl.pages.append(await ctx.ask(fetcher, lambda reply_to: reply_to))
+
+    fetcher: Behavior[Any] = Behaviors.receive(delegate)
+    await crawl.run(fetcher, ask)
+    assert (crawl.pages, crawl.errors) == ([7, *range(5)], [])

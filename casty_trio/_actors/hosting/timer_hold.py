@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from casty_trio._actors.actor_task import ActorTask, inherited_task
 from casty_trio._actors.hosting.open_work import is_open, open_asks, open_stash, started_tasks, with_descendants
@@ -23,6 +23,10 @@ from casty_trio._actors.supervision.children import BackgroundTask
 
 if TYPE_CHECKING:
     from casty_trio._actors.cell import ActorCell
+    from casty_trio._actors.refs import ReplySlot
+
+MAX_HOLD: Final = 10.0
+"""Seconds after which timer work counts as other work. It may wait for another timer, and would then never end."""
 
 
 class TimerHold:
@@ -30,14 +34,20 @@ class TimerHold:
 
     Parameters:
         cell: the entity or singleton.
+
+    Attributes:
+        needs_timers: whether the last `review` has found an open ask, a stash, or other work than timer work.
     """
 
     def __init__(self, cell: ActorCell[Any]) -> None:
+        self.needs_timers: bool = True
         self._cell = cell
+        self._held_since = 0.0
         self._held: list[Timer] = []
         self._actors: dict[object, TimerWork] = {}
         for each in with_descendants(cell):
             self.follow(each, is_timer_work=False)
+        self.review()
 
     def follow(self, cell: ActorCell[Any], *, is_timer_work: bool) -> None:
         """Mark the work of an actor from now on. ``is_timer_work`` is the mark of the code that it runs now."""
@@ -50,13 +60,19 @@ class TimerHold:
             return False
         return actor.is_current if task.background is None else task.background in actor.tasks
 
-    @property
-    def needs_timers(self) -> bool:
-        """Whether there is an open ask, a stash, or other work than timer work."""
+    def review(self) -> None:
+        """Update `needs_timers`. This visits each actor, so it is not done for each timer."""
         observers = (cell.mailbox.drain for cell in with_descendants(self._cell))
-        return any(each is None or each.needs_timers() for each in observers)
+        self.needs_timers = any(each is None or each.needs_timers() for each in observers)
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether a timer has waited for `MAX_HOLD` seconds."""
+        return bool(self._held) and self._cell.runtime.clock() >= self._held_since + MAX_HOLD
 
     def add(self, timer: Timer) -> None:
+        if not self._held:
+            self._held_since = self._cell.runtime.clock()
         self._held.append(timer)
 
     def release_timers(self) -> None:
@@ -94,11 +110,16 @@ class TimerWork(DrainObserver):
         # The queue and the stash of the entity itself move with it, or come before its timers anyway.
         is_below = not cell.policy.is_hosted
         return (
-            (cell.busy_since is not None and not self.is_current)
+            (cell.handles_message and not self.is_current)
             or (is_below and (not all(self._queue) or any(True for _ in open_stash(cell))))
             or any(task not in self.tasks and is_open(cell, task) for task in started_tasks(cell))
-            or any(True for _ in open_asks(cell))
+            or any(map(self._may_wait_for_timer, open_asks(cell)))
         )
+
+    def _may_wait_for_timer(self, slot: ReplySlot) -> bool:
+        """False for an ask of timer work while this actor runs a task for such work, which will probably reply."""
+        is_working = any(task in self.tasks for task in started_tasks(self._cell))
+        return not (is_working and self._hold.is_timer_work(getattr(slot, "asker", None)))
 
     def detach(self) -> None:
         if self._cell.mailbox.drain is self:

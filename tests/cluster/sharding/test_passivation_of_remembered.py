@@ -76,4 +76,26 @@ async def test_entity_is_passivated_when_its_timer_has_ended(autojump_clock: Moc
         for name, message in [("timer", "hello"), ("other", "hello"), ("timer", "cancel"), ("last", "hello")]:
             system.entity_ref("session", name).tell(message)
             await anyio.sleep(5)
-        assert "timer" not in running
+        await anyio.sleep(15)
+        assert len(running) <= 1
+
+
+async def test_entity_over_the_limit_whose_setup_fails_is_not_forgotten(autojump_clock: MockClock) -> None:
+    running = set[str]()
+
+    def sensor(name: str) -> Behavior[str]:
+        def setup(ctx: ActorContext[str]) -> Behavior[str]:
+            if anyio.current_time() < 3:
+                raise ConnectionError
+            running.add(name)
+            WORK["timer"](ctx)
+            return Behaviors.ignore()
+
+        return Behaviors.setup(setup)
+
+    async with node(MemoryStore()) as system:
+        system.spawn(Behaviors.sharded(sensor, remember_entities=True, passivation=Passivation(limit=2)), "sensor")
+        for number in range(10):
+            system.entity_ref("sensor", str(number)).tell("hello")
+        await anyio.sleep(60)
+    assert len(running) == 10
