@@ -34,6 +34,7 @@ class Watches:
     Attributes:
         watchers: the actors, asks and nodes that are notified when the actor ends.
         adapter_watchers: the watchers of adapters, each with its adapter. They are notified also when the actor restarts.
+            The value is True if the adapter has taken over a subscription from before the restart.
         first_adapter: the lowest possible number of an adapter that was made since the last restart.
         adapters: the `AdapterRef`s that other processes can reach, by number, each with the time of its last use. The
             least recently used one is first. None before the first.
@@ -46,7 +47,7 @@ class Watches:
 
     _mailbox: MailboxChannel[Any]
     watchers: dict[Watcher, None] = field(default_factory=lambda: {})
-    adapter_watchers: dict[tuple[Watcher, ActorRef[Any]], None] = field(default_factory=lambda: {})
+    adapter_watchers: dict[tuple[Watcher, ActorRef[Any]], bool] = field(default_factory=lambda: {})
     first_adapter: int = 0
     adapters: OrderedDict[int, tuple[Any, float]] | None = None
     last_forgotten: int = 0
@@ -139,6 +140,8 @@ class Watches:
         Adapters are numbered in the order of their creation. Only those with ``since <= number < before`` end.
         """
         for watcher, adapter in [each for each in self.adapter_watchers if since <= each[1].address.incarnation < before]:
+            if since and self.adapter_watchers.get((watcher, adapter)):  # a failed start must not end that subscription
+                continue
             self.adapter_watchers.pop((watcher, adapter), None)
             watcher.on_actor_ended(adapter, failure)
 

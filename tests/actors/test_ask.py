@@ -72,7 +72,7 @@ async def test_ask_without_a_message_factory_raises_a_usage_error(factory: Any) 
 async def test_ask_of_something_that_is_no_ref_raises_a_usage_error(target: Any, watch: bool) -> None:
     """Such as a path, or the result of a look-up that has found nothing."""
     async with ActorSystem("shop") as system:
-        with pytest.raises(UsageError, match=f"{target!r} is not an actor of the system shop"):
+        with pytest.raises(UsageError, match=f"ActorRef, not {target!r}"):
             await system.ask(target, Get, watch=watch)
 
 

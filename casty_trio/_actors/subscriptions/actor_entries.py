@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
+from casty_trio._actors.local_refs import AdapterRef
 from casty_trio._actors.refs import WatchableRef, owner_of
 from casty_trio._base.refs.ref import ActorRef
 
@@ -59,7 +60,18 @@ class ActorEntries(Generic[K, T, V]):
         self._by_actor.setdefault(actor, {})[key, entry] = None
         if is_new and isinstance(actor, WatchableRef) and actor.belongs_to(self._runtime):
             actor.add_watcher(self)  # which calls `on_actor_ended` immediately if it has ended
+        if isinstance(actor, AdapterRef) and actor.cell.supervision.restart is not None and actor in self._by_actor:
+            self._replace_earlier(key, actor)
         return actor in self._by_actor
+
+    def _replace_earlier(self, key: K, adapter: AdapterRef[Any]) -> None:
+        """End the entries from before a restart now. Else the actor would get each message twice until it has started."""
+        watches = adapter.cell.extras.watches
+        for _, other in list(watches.adapter_watchers):
+            for its_key, entry in list(self._by_actor.get(other, ())):
+                if its_key == key and other.address.incarnation < watches.first_adapter:
+                    watches.adapter_watchers[self, adapter] = True
+                    self.remove(key, entry, other)
 
     def remove(self, key: K, entry: T, ref: ActorRef[Any]) -> None:
         """Remove ``entry``, which was added for ``ref``, from the entries under ``key``. No effect if it is missing."""

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from casty_trio._base.failures import shortened
 from casty_trio._base.interfaces.workflow_handle import WorkflowStatus
-from casty_trio._durable.entities.messages import Raised, Returned
+from casty_trio._durable.entities.messages import Returned
 from casty_trio._node.monitoring.agent_steps import AgentSteps
 from casty_trio._node.monitoring.inspector_results import OperationDetail, Value, WorkflowDetail, WorkflowRow, Workflows
 from casty_trio._node.monitoring.requests import ControlPage, GetWorkflows
@@ -21,6 +21,7 @@ from casty_trio._node.monitoring.stored_values import MAX_MESSAGE_LENGTH, MAX_ST
 from casty_trio._stores.runs.contract import RunStore
 from casty_trio._stores.runs.records import RunLookup, RunQuery, RunRow, WorkerRow
 from casty_trio._stores.state_store import is_storable
+from casty_trio._wire.serialization.error_replies import Raised
 from casty_trio._wire.serialization.stored.secret_mask import SecretMask
 from casty_trio._wire.serialization.stored.state_codec import encode
 from casty_trio._workflows.handles.requests import FoundRun

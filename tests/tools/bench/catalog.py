@@ -24,6 +24,8 @@ class Row:
 LOCAL = {OURS: "local messages plain", "pykka": "pykka_local", "xoscar": "xoscar_actors local"}
 LOCAL_ASYNC = LOCAL | {OURS: "local messages async"}
 REMOTE = {OURS: "client", "xoscar": "xoscar_actors remote"}
+METHODS = {OURS: "methods local", "pykka": "pykka_local methods", "xoscar": "xoscar_actors local"}
+REMOTE_METHODS = {OURS: "methods remote", "xoscar": "xoscar_actors remote", "Ray": "calls_ray"}
 SAVINA = {OURS: "savina casty_trio plain", "bare Trio": "savina trio plain", "pykka": "savina pykka plain"}
 SAVINA_AWAIT = {column: program.replace("plain", "await") for column, program in SAVINA.items()}
 CALLS = {
@@ -43,6 +45,12 @@ SPAWNING = {OURS: "local actors plain"}
 MONITORED = {OURS: "monitored_calls"}
 
 TABLES: Mapping[str, Sequence[Row]] = {
+    "Method calls per second": (
+        Row("Awaited, in one process", "ask_per_s", METHODS),
+        Row("Told, in one process", "tell_per_s", METHODS),
+        Row("Between processes, 64 callers", "ask_64_per_s", REMOTE_METHODS),
+        Row("... one caller", "ask_per_s", REMOTE_METHODS),
+    ),
     "Actors in memory": (
         Row("Tells per second in one process", "tell_per_s", LOCAL),
         Row("... with an async handler", "tell_per_s", LOCAL_ASYNC),

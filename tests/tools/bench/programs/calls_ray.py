@@ -33,7 +33,8 @@ async def measure(totals: Any) -> Result:
 
     for _ in range(WARM_UP):  # until the processes of Ray have started
         await add_one("first", None)
-    return await measure_counters({"": add_one})
+    result = await measure_counters({"": add_one})
+    return result | {"ask_per_s": result["call_per_s"], "ask_64_per_s": result["call_64_per_s"]}  # for the table of methods
 
 
 def main() -> None:

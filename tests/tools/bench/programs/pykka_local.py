@@ -1,9 +1,10 @@
 """The work of `local` on pykka, whose actors are threads.
 
-python -m tests.tools.bench.programs.pykka_local
+python -m tests.tools.bench.programs.pykka_local [methods]
 """
 
 import importlib
+import sys
 from dataclasses import dataclass
 from typing import Any
 
@@ -35,6 +36,12 @@ class Counter(pykka.ThreadingActor):  # type: ignore[misc] # the base class is A
         super().__init__()
         self.total = 0
 
+    def add(self, amount: int) -> None:
+        self.total += amount
+
+    def get(self) -> int:
+        return self.total
+
     def on_receive(self, message: Add | Get) -> int | None:
         match message:
             case Add(amount):
@@ -58,10 +65,23 @@ def messages(result: Result) -> None:
             ref.ask(Get())
 
 
+def methods(result: Result) -> None:
+    proxy = Counter.start().proxy()
+    for _ in range(WARM_UP):
+        proxy.add(1).get()
+    with timed(result, "tell_per_s", PEER_TELLS):
+        for _ in range(PEER_TELLS):
+            proxy.add.defer(1)
+        check(proxy.get().get(), WARM_UP + PEER_TELLS)
+    with timed(result, "ask_per_s", PEER_ASKS):
+        for _ in range(PEER_ASKS):
+            proxy.get().get()
+
+
 if __name__ == "__main__":
     measured: Result = {}
     try:
-        messages(measured)
+        (methods if sys.argv[1:] == ["methods"] else messages)(measured)
     finally:
         pykka.ActorRegistry.stop_all()
     print_result(measured)

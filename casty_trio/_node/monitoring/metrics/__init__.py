@@ -1,4 +1,0 @@
-"""Builds the report of a node, and formats it for Prometheus.
-
-Start with `reports`.
-"""
