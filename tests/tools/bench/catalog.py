@@ -111,10 +111,11 @@ TABLES: Mapping[str, Sequence[Row]] = {
 }
 
 SUMMARY = (
+    Row("Method calls in one process", "ask_per_s", METHODS),
+    Row("Method calls over TCP, 64 callers", "ask_64_per_s", REMOTE_METHODS),
     Row("Tells in one process, plain handler", "tell_per_s", LOCAL),
     Row("Asks in one process, async handler", "ask_per_s", LOCAL_ASYNC),
     Row("Hops in a ring, handlers with `await`", "ring_per_s", SAVINA_AWAIT),
-    Row("Asks over TCP, 64 callers", "ask_64_per_s", REMOTE),
     Row("Calls of one entity, 64 callers", "busy_call_per_s", CALLS),
     Row("Calls of one entity, one caller", "call_per_s", CALLS),
     Row("Workflows, 64 callers", "workflow_64_per_s", WORKFLOWS),
