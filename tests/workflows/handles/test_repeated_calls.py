@@ -2,15 +2,25 @@
 
 from contextlib import suppress
 from enum import Enum
+from typing import Any
 
 import anyio
 import pydantic
 import pytest
 
-from casty_trio import ApplicationError, ClusterClient, ClusteredActorSystem, Entity, RetryAfter, current_workflow, job
-from casty_trio.errors import ActorFailedError
+from casty_trio import (
+    ApplicationError,
+    ClusterClient,
+    ClusteredActorSystem,
+    Entity,
+    RetryAfter,
+    Workflow,
+    current_workflow,
+    job,
+)
+from casty_trio.errors import ActorFailedError, CastyError, WorkflowPausedError
 from casty_trio.stores import MemoryStore
-from casty_trio.testing import ActorFailures, Simulation, TestSystem, simulate
+from casty_trio.testing import ActorFailures, Simulation, TestSystem, UnexpectedFailureError, simulate
 
 pytestmark = pytest.mark.anyio
 
@@ -124,3 +134,88 @@ def test_new_client_waits_for_a_starting_node_and_gets_the_annotated_args() -> N
             a.serve(Seats)
 
     simulate(scenario, seed=1)
+
+
+async def test_retry_of_a_method_is_refused_if_a_failed_call_may_have_got_the_reply_of_the_next(
+    entity_system: TestSystem, actor_failures: ActorFailures
+) -> None:
+    """E2."""
+    outages = [ConnectionError(), ConnectionError()]
+
+    class FlakySeats(Seats):
+        async def take(self) -> int:
+            if len(outages) == 2:
+                raise outages.pop()
+            return await super().take()
+
+    class Party(Entity[None]):
+        async def book(self) -> None:
+            for _guest in ("ann", "bob"):
+                with suppress(ActorFailedError):
+                    await self.ctx.entity(FlakySeats, "tonight").take()
+            if outages:
+                raise outages.pop()
+
+    actor_failures.allow(ConnectionError, CastyError)
+    entity_system.serve(FlakySeats)
+    entity_system.serve(Party)
+    party = entity_system.entity(Party, "1", idempotency_key="once")
+    with pytest.raises(ActorFailedError):
+        await party.book()
+    with pytest.raises(ActorFailedError, match="of which one has failed"):
+        await party.book()
+
+
+async def test_reused_call_id_pauses_a_job_that_swallows_the_error(
+    entity_system: TestSystem, actor_failures: ActorFailures
+) -> None:
+    """F1: as ``asyncio.gather(..., return_exceptions=True)`` does."""
+
+    @job
+    async def book() -> None:
+        ctx = current_workflow()
+        for _ in range(2):
+            with suppress(BaseException):
+                await ctx.entity(Seats, "tonight", idempotency_key=ctx.call_id).take()
+
+    actor_failures.allow(WorkflowPausedError)
+    entity_system.serve(Seats)
+    entity_system.serve(book)
+    with pytest.raises(WorkflowPausedError, match="twice with the same key"):
+        await (await entity_system.job(book).start()).result()
+
+
+async def test_job_and_child_take_an_old_value_that_run_passes_on(entity_system: TestSystem) -> None:
+    """W13."""
+
+    @job
+    async def count(value: Limited) -> int:
+        return value.count
+
+    class Child(Workflow[Limited, int]):
+        async def run(self, value: Limited) -> int:
+            return value.count
+
+    class Flow(Workflow[None, int]):
+        async def run(self, _: None) -> int:
+            value = await self.ctx.entity(Seats, "tonight").old_value()
+            return await self.ctx.child(Child, value) + await (await self.ctx.job(count).start(value)).result()
+
+    served: list[Any] = [Seats, count, Child, Flow]
+    for each in served:
+        entity_system.serve(each)
+    await entity_system.workflow(Flow, "a").start()
+    assert await entity_system.workflow(Flow, "a").result() == 24
+
+
+async def test_failure_counts_if_another_start_reuses_its_id() -> None:
+    @job(attempts=1)
+    async def sync(page: int) -> float:
+        return 1 / page
+
+    with pytest.raises(UnexpectedFailureError), ActorFailures():  # noqa: PT012 - the end of the block raises
+        async with TestSystem() as system:
+            system.serve(sync)
+            for page in (0, 1):
+                await system.job(sync, id="catalog", reuse_id=True).start(page)
+                await system.advance(60)
