@@ -94,12 +94,12 @@ def test_addresses_are_sortable_hashable_and_frozen(addresses: list[ActorAddress
 
 def test_address_map_replaces_host_and_port() -> None:
     """Nodes and clients connect to the result."""
-    assert checked_address_map(None)("node-1", 25520) == ("node-1", 25520)
-    assert checked_address_map(lambda host, port: ("tunnel", port + 1))("node-1", 25520) == ("tunnel", 25521)
+    assert checked_address_map(None)(("node-1", 25520)) == ("node-1", 25520)
+    assert checked_address_map(lambda address: ("tunnel", address[1] + 1))(("node-1", 25520)) == ("tunnel", 25521)
 
 
 def test_exception_in_address_map_raises_connection_error() -> None:
     """For example, a dictionary may not contain a node that was added later."""
     table = {("node-2", 25520): ("tunnel", 1)}
     with pytest.raises(ConnectionError, match=r"the address_map failed for node-1:25520: KeyError: \('node-1', 25520\)"):
-        checked_address_map(lambda host, port: table[host, port])("node-1", 25520)
+        checked_address_map(lambda address: table[address])(("node-1", 25520))

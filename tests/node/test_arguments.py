@@ -263,7 +263,7 @@ def systems() -> Iterator[Row]:
     yield "port", keyword(node, "port"), *PORT
     for name, (allowed, bad) in {"host": HOST, "bind_host": HOST, "bind_port": PORT}.items():
         yield name, keyword(node, name), allowed, [each for each in bad if each is not None]
-    yield "address_map", keyword(node, "address_map"), "a function of host and port", [1, {"a": "b"}]
+    yield "address_map", keyword(node, "address_map"), "a function of an address", [1, {"a": "b"}]
     yield "insecure", keyword(node, "insecure"), FLAG[0], [*FLAG[1], None]
     yield "check_serialization", keyword(node, "check_serialization"), *FLAG
 
@@ -273,7 +273,7 @@ def clients() -> Iterator[Row]:
     yield "client_host", keyword(client, "client_host"), *HOST
     yield "client_port", keyword(client, "client_port"), *PORT
     yield "connect_timeout", keyword(client, "connect_timeout"), *POSITIVE
-    yield "address_map", keyword(client, "address_map"), "a function of host and port", [1, {"a": "b"}]
+    yield "address_map", keyword(client, "address_map"), "a function of an address", [1, {"a": "b"}]
     contact_points = keyword(client, "contact_points")
     bad = [None, 5, "node-1:25520", b"x", ["node-1"], [("a", 1, 2)], [OTHER_OBJECT]]
     yield "contact_points", contact_points, "addresses, each a host and a port", bad
