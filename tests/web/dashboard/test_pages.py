@@ -12,7 +12,7 @@ import pytest
 from starlette.applications import Starlette
 from starlette.routing import Mount
 
-from casty_trio import Behaviors, Cron, Queue, job, web
+from casty_trio import Behaviors, ClusteredActorSystem, Cron, Queue, job, web
 from casty_trio.errors import AskError
 from casty_trio.testing import TestSystem
 from tests.web.dashboard.program import HOSTILE_IDS, Note
@@ -24,7 +24,7 @@ PAGES = ["", "type?name=Note", "entities", "entity?type=Note&id=ann", "actors", 
 PAGES += ["queues", "schedules"]
 
 
-def browser(system: TestSystem | Callable[[], None], *, actions: bool = False) -> httpx.AsyncClient:
+def browser(system: ClusteredActorSystem | Callable[[], None], *, actions: bool = False) -> httpx.AsyncClient:
     app = Starlette(routes=[Mount("/a/prefix", web.admin_app(system, protected=True, actions=actions))])
     return httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url=BASE, follow_redirects=True)
 
