@@ -324,7 +324,7 @@ def test_least_and_greatest_values_are_valid(capacity: float) -> None:
     assert ActorSettings(grace=0, hook_timeout=0.0).grace == 0
     assert Backoff(1, 1, 1, 0).delay(3, runtime_of(ActorSystem()).env.rng) == 1
     assert client(contact_points=[["node-1", 65_535]], connect_timeout=math.inf).contact_points == (("node-1", 65_535),)
-    assert node_of(node(port=65_535, messages=iter([int]))).codec.registry.names
+    assert node_of(node(port=65_535, messages=iter([int]))).codec.registry.by_name
 
 
 MethodRow = tuple[str, Callable[[Any, Any], Awaitable[object]], str, list[Any]]

@@ -106,10 +106,10 @@ def restore_names() -> Iterator[None]:
 def test_invalid_constraint_is_refused_at_registration() -> None:
     """W4: the error names the class, and nothing of that call is registered."""
     codec = Codec()
-    before = codec.registry.names
+    before = sorted(codec.registry.by_name)
     with pytest.raises(UnsupportedTypeError, match=r"WrongBound cannot be sent: .*ge"):
         codec.register(Plain, WrongBound)
-    assert codec.registry.names == before
+    assert sorted(codec.registry.by_name) == before
     assert round_trip(codec, Plain(1)) == Plain(1)
 
 
@@ -148,7 +148,7 @@ def test_refs_are_decoded_only_as_part_of_a_message() -> None:
 
 def test_repr_of_codec_contains_the_number_of_types() -> None:
     codec = Codec()
-    count = len(codec.registry.names)
+    count = len(codec.registry.by_name)
     assert repr(codec) == f"<Codec of {count} types>"
     codec.register(Plain)
     assert repr(codec) == f"<Codec of {count + 1} types>"

@@ -43,7 +43,7 @@ def decode_or_refuse(name: str, body: bytes | memoryview) -> None:
         return
 
 
-@given(st.sampled_from(CODEC.registry.names), st.binary(max_size=60))
+@given(st.sampled_from(sorted(CODEC.registry.by_name)), st.binary(max_size=60))
 def test_random_bytes_cause_only_decode_errors(name: str, body: bytes) -> None:
     decode_or_refuse(name, body)
 
@@ -54,7 +54,7 @@ def test_incomplete_body_of_a_forwarded_message_is_refused(body: bytes) -> None:
         EncodedMessage("test.Note", body, read_ref, CODEC.decode)
 
 
-@given(MESSAGES, st.sampled_from(CODEC.registry.names))
+@given(MESSAGES, st.sampled_from(sorted(CODEC.registry.by_name)))
 def test_body_of_another_type_causes_only_decode_errors(value: Any, name: str) -> None:
     decode_or_refuse(name, CODEC.encode(value, write_ref)[1])
 
@@ -255,7 +255,7 @@ def test_deep_and_cyclic_values_are_refused_at_the_sender(depth: int) -> None:
         CODEC.encode(OpenAttrs(value), write_ref)
 
 
-@pytest.mark.parametrize("name", CODEC.registry.names)
+@pytest.mark.parametrize("name", sorted(CODEC.registry.by_name))
 @pytest.mark.parametrize("opener", [b"\x91", b"\x81\x01", b"\x81", b"\x92\xa4list\x91"])
 def test_deeply_nested_bodies_are_refused(name: str, opener: bytes) -> None:
     """Half a megabyte of nested containers, as a whole body and in an unknown field."""
@@ -367,7 +367,7 @@ def assert_refused_with_little_memory(cls: type, start: bytes, filler: bytes) ->
 @pytest.mark.usefixtures("trace_memory")
 def test_declared_sizes_do_not_allocate_memory() -> None:
     """The bodies announce four billion items, but contain none."""
-    for name in CODEC.registry.names:
+    for name in sorted(CODEC.registry.by_name):
         before = tracemalloc.get_traced_memory()[0]
         for body in (b"\xdd\xff\xff\xff\xff", b"\xdf\xff\xff\xff\xff", b"\xc6\xff\xff\xff\xff", b"\xc9\xff\xff\xff\xff\x05"):
             with pytest.raises(DecodeError):

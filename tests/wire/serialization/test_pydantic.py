@@ -344,7 +344,7 @@ def test_incomplete_model_and_init_var_are_refused_at_registration() -> None:
 def test_field_of_any_model_accepts_only_registered_models() -> None:
     """W1: the other models of the process do not become message types."""
     codec = Codec([Page[BaseModel], Line])
-    assert wire_name(Cat) not in codec.registry.names
+    assert wire_name(Cat) not in codec.registry.by_name
     assert round_trip(codec, Page[BaseModel](items=[Line(count=1)])).items == [Line(count=1)]
 
 

@@ -186,13 +186,13 @@ def type_id(annotation: Any) -> str:
 def test_unsupported_type_is_refused_at_registration(annotation: Any) -> None:
     """As a message and as the type of a nested field. The error names the class and the field."""
     codec = Codec()
-    before = codec.registry.names
+    before = sorted(codec.registry.by_name)
     with pytest.raises(UnsupportedTypeError):
         codec.register(annotation)
     holder = attrs.make_class("Holder", {"place": attrs.field(type=annotation)})
     with pytest.raises(UnsupportedTypeError) as caught:
         codec.register(dict[str, list[holder]])  # type: ignore[valid-type]  # made at run time
-    assert codec.registry.names == before
+    assert sorted(codec.registry.by_name) == before
     places = (
         "Holder.place",
         "OwnInit",
