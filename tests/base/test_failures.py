@@ -16,7 +16,7 @@ class TaskError(Exception):
     """Raised by a task of the body."""
 
 
-async def fail(error: Exception) -> None:
+async def fail(error: BaseException) -> None:
     raise error
 
 
@@ -45,11 +45,13 @@ async def run_cancelled(body: Callable[..., Awaitable[None]], *arguments: Except
 
 
 async def exit_cancelled_nursery(body: BaseException | None, stopping: BaseException | None) -> bool:
-    """Exit a nursery whose scope is cancelled."""
+    """Exit a nursery whose scope is cancelled. One of its tasks raises ``stopping``."""
     manager = trio.open_nursery()
     nursery = await manager.__aenter__()
     nursery.cancel_scope.cancel()
-    return await exit_nursery(manager, body, stopping, trio.Cancelled)
+    if stopping is not None:
+        nursery.start_soon(fail, stopping)
+    return await exit_nursery(manager, body, trio.Cancelled)
 
 
 async def test_block_without_failures_raises_nothing() -> None:
