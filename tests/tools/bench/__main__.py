@@ -3,6 +3,8 @@
 python -m tests.tools.bench                                    casty_trio alone
 python -m tests.tools.bench --only 'local*' --baseline ../old  some programs, also with the package of another checkout
 python -m tests.tools.bench --peers --update-docs              all frameworks; writes figures.json, the tables and the charts
+
+BENCH_LOOP=asyncio or BENCH_LOOP=uvloop selects another event loop than Trio.
 """
 
 import argparse
