@@ -8,7 +8,10 @@ import re
 import textwrap
 from collections.abc import Iterator
 from dataclasses import dataclass
+from importlib.machinery import SourceFileLoader
+from importlib.util import module_from_spec, spec_from_loader
 from pathlib import Path
+from types import ModuleType
 
 BLOCK = re.compile(
     r"(?P<fragment>^[ ]*<!-- fragment -->\n)?"
@@ -28,6 +31,16 @@ class Block:
 
     def __str__(self) -> str:
         return f"{self.page.name}:{self.line}"
+
+    def create_module(self, name: str) -> ModuleType:
+        """An empty module whose source is the page. Python 3.15 warns about a traceback through one without a loader."""
+        spec = spec_from_loader(name, SourceFileLoader(name, str(self.page)))
+        assert spec is not None
+        return module_from_spec(spec)
+
+    def run_in(self, module: ModuleType) -> None:
+        """Run the code, with the line numbers of the page."""
+        exec(compile("\n" * self.line + self.code, self.page, "exec"), vars(module))  # noqa: S102 - our own page
 
 
 def blocks(page: Path) -> Iterator[Block]:

@@ -3,7 +3,6 @@
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from types import ModuleType
 from typing import Any
 
 import anyio
@@ -25,8 +24,8 @@ PLAN: list[list[tuple[str, str, int]]] = [
 def load_program(name: str, library: str) -> Any:
     """Import the program that uses a library as a module."""
     [block] = [each for each in blocks(PAGE) if not each.is_fragment and f"\nfrom {library}" in each.code]
-    module = sys.modules[name] = ModuleType(name)
-    exec(compile("\n" * block.line + block.code, PAGE, "exec"), vars(module))  # noqa: S102 - our own page
+    module = sys.modules[name] = block.create_module(name)
+    block.run_in(module)
     return module
 
 

@@ -33,7 +33,7 @@ async def starts(system: ActorSystem, player: Player) -> None:
     await system.start(Player)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType] # the argument is missing
     await system.start(int)  # type: ignore[type-var]  # pyright: ignore[reportArgumentType] # no actor
     assert_type(Behaviors.of(Player, library=Library()), Behavior[Call[Player]])
-    Behaviors.of(Player, libary=None)  # type: ignore[call-arg]  # pyright: ignore[reportCallIssue] # misspelled
+    Behaviors.of(Player, archive=None)  # type: ignore[call-arg]  # pyright: ignore[reportCallIssue] # no such parameter
 
 
 async def calls(system: ActorSystem, player: Player) -> None:
