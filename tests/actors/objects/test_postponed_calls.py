@@ -194,6 +194,43 @@ async def test_override_cannot_postpone_through_its_base_class() -> None:
             await gate.wait("ann", "front")
 
 
+@pytest.mark.parametrize("is_open", [False, True])
+async def test_method_cannot_postpone_after_another_statement(is_open: bool) -> None:
+    """L25: that statement would run twice. The error comes in the first call, even if that need not wait."""
+
+    class Billed(Gate):
+        async def wait(self, name: str, door: str) -> None:
+            self.log.append("billed")
+            self.ctx.postpone_until(lambda: is_open)
+
+    async with ActorSystem() as system:
+        gate = await system.start(Billed, list[str]())
+        with anyio.fail_after(2), pytest.raises(ActorFailedError, match="make it the first statement"):
+            await gate.wait("ann", "front")
+
+
+async def test_first_statement_may_follow_a_docstring_and_have_several_lines() -> None:
+    class Documented(Gate):
+        async def wait(
+            self,
+            name: str,
+            door: str = "front",
+        ) -> None:
+            """Wait at a door."""
+            # A comment is no statement.
+            self.ctx.postpone_until(
+                lambda: door in self.open,
+            )
+            self.log.append(name)
+
+    log: list[str] = []
+    async with ActorSystem() as system:
+        gate = await system.start(Documented, log)
+        system.tell(gate.wait, "ann")
+        await gate.unlock("front")
+    assert log == ["ann"]
+
+
 async def test_method_inside_the_task_group_of_a_decorator_can_be_postponed() -> None:
     class Grouped(Gate):
         @wraps(Gate.wait)
