@@ -140,7 +140,8 @@ class Watches:
         Adapters are numbered in the order of their creation. Only those with ``since <= number < before`` end.
         """
         for watcher, adapter in [each for each in self.adapter_watchers if since <= each[1].address.incarnation < before]:
-            if since and self.adapter_watchers.get((watcher, adapter)):  # a failed start must not end that subscription
+            # Only a failed start passes `since`. It must not end a subscription that it has taken over.
+            if since and self.adapter_watchers.get((watcher, adapter)):
                 continue
             self.adapter_watchers.pop((watcher, adapter), None)
             watcher.on_actor_ended(adapter, failure)

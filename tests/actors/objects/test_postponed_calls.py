@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import wraps
+from typing import final
 from uuid import UUID, uuid4
 
 import anyio
@@ -209,8 +210,9 @@ async def test_method_cannot_postpone_after_another_statement(is_open: bool) -> 
             await gate.wait("ann", "front")
 
 
-async def test_first_statement_may_follow_a_docstring_and_have_several_lines() -> None:
+async def test_first_statement_may_follow_a_decorator_and_a_docstring_and_have_several_lines() -> None:
     class Documented(Gate):
+        @final
         async def wait(
             self,
             name: str,
