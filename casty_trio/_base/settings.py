@@ -282,7 +282,7 @@ class ShardingSettings(SettingsSection):
         hand_off_timeout: longest time for which all messages of a moving shard are held. Then the move is cancelled, unless
             the owner stops hosting the type.
         drain_timeout: time that a rebalance waits for the open work in a shard. Then the shard stays, and its move is tried
-            again later.
+            again later. A leaving node gives this time to awaited reentrant calls and streams, also those of singletons.
         leave_timeout: time that a leaving node has to move its shards. Open work is cancelled five seconds before its end,
             or after four fifths of it if that is later. The default fits into the 30 s that Kubernetes gives a pod.
         rebalance_interval: time between two calls of the allocation strategy, and the delay after a change of the members.

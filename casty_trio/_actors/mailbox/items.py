@@ -98,11 +98,17 @@ class PipedResult(msgspec.Struct, eq=False):
     message: object
 
 
+class StashTurn(msgspec.Struct, eq=False):
+    """The turn of a reentrant call that waits in the stash. ``take`` returns its item; None if no call may start."""
+
+    take: Callable[[], object | None]
+
+
 class WakeUp:
     """A mailbox item that wakes the task of the actor, and has no other effect."""
 
     __slots__ = ()
 
 
-UNCOUNTED = frozenset({Timer, WatchedActorEnded, StopAfterQueue, StoredItem, PipedResult, WakeUp})
+UNCOUNTED = frozenset({Timer, WatchedActorEnded, StopAfterQueue, StoredItem, PipedResult, StashTurn, WakeUp})
 """Internal items. They take no place in a bounded mailbox. Only a `PipedResult` can become a dead letter."""

@@ -311,6 +311,15 @@ class AsyncioLoop(EventLoop):
             task = _nursery_tasks[task].parent
         return task is outer
 
+    def watch_abandonment(self, callback: Callable[[], object]) -> Callable[[], object]:
+        def on_done(task: asyncio.Task[Any]) -> None:
+            if task.cancelled():  # `Task.exception` would keep asyncio from logging an error that nobody retrieves
+                callback()
+
+        task = cast("asyncio.Task[Any]", asyncio.current_task())
+        task.add_done_callback(on_done, context=task_context())
+        return partial(task.remove_done_callback, on_done)
+
     def context_of(self, task: asyncio.Task[Any]) -> Context | None:
         if (known := _nursery_tasks.get(task)) is not None:
             return known.context

@@ -138,6 +138,13 @@ class EventLoop(ABC):
         asyncio does not know who waits for a task of ``create_task`` or ``gather``. The result for such a task is True.
         """
 
+    def watch_abandonment(self, callback: Callable[[], object]) -> Callable[[], object]:
+        """Call ``callback`` if the current task ends inside its current block. Returns a function that ends the watch.
+
+        On asyncio, only a cancelled task counts: ``wait_for`` and test fixtures pass open blocks from task to task.
+        """
+        return lambda: None
+
     # --- Other tasks --------------------------------------------------------------------------------------------------
 
     @abstractmethod

@@ -31,6 +31,7 @@ from casty_trio._cluster.remote.admission import AdmissionControl
 from casty_trio._wire.serialization.codec import KEYED, TRACED, Codec
 from casty_trio._wire.serialization.encoded_message import EncodedMessage
 from casty_trio._wire.serialization.refs import REPLY, unpack_reply
+from casty_trio._wire.serialization.types.method_calls import STREAM_CALL
 from casty_trio._wire.transport import messages
 from casty_trio._wire.transport.frames import RUNNING_KINDS, FrameKind
 from casty_trio._wire.transport.link import Link
@@ -80,7 +81,7 @@ TIMEOUT_MARGIN: Final = 0.05
 class RemoteReplyRef(ReplySlot):
     """The reply ref of an ask that has come in over a connection."""
 
-    __slots__ = ("__weakref__", "_asked", "_outcome", "_secret", "connection", "nested", "number")
+    __slots__ = ("__weakref__", "_asked", "_outcome", "_secret", "connection", "is_stream", "nested", "number")
     held_by: object
 
     def __init__(self, connection: PeerConnection, number: int, deadline: float, asked: tuple[str, ...] = ()) -> None:
@@ -95,6 +96,7 @@ class RemoteReplyRef(ReplySlot):
         self.given_id: AskId | None = None
         self.key: AskKey | None = None
         self.nested: bool = False
+        self.is_stream: bool = False
         self.callee: Callee | None = None
         self._asked = asked
         self._secret = 0
@@ -414,6 +416,8 @@ class PeerConnection:
         if budget is not None:
             # Queries wait for events, so their timeouts are usual.
             self._watch_deadline(slot, 0.0 if is_query else REPORT_EARLY if budget > 2 * REPORT_EARLY else budget / 2)
+        else:
+            slot.is_stream = getattr(frame, "name", "").endswith(STREAM_CALL)
         return slot
 
     def fail_ask(self, number: int, error: Exception) -> None:

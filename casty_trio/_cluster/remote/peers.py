@@ -416,8 +416,8 @@ class Peer:
         if self.held.remove_ask(number):
             self.notify()  # a `send` may wait for the room
         elif self.connection is not None:
-            with suppress(LinkClosedError, LinkFullError):  # then the ask ends there at its deadline
-                self.connection.link.write(FrameKind.CANCEL, messages.pack(messages.CancelFrame(number)))
+            with suppress(LinkClosedError):  # also on a full connection, because a stream has no deadline that would end it
+                self.connection.link.write_always(FrameKind.CANCEL, messages.pack(messages.CancelFrame(number)))
 
     def write_ref(self, ref: ActorRef[Any]) -> tuple[int, bytes]:
         """Encode a ref in a message to the other node. Returns its MessagePack extension type and payload."""
@@ -736,11 +736,11 @@ class Peers:
         connection = peer.connection if peer is not None else None
         return connection if connection is not None and uid in (0, connection.link.peer.uid) else None
 
-    @property
-    def has_relayed_asks(self) -> bool:
+    def has_relayed_asks(self, *, with_streams: bool) -> bool:
         """Whether this node has forwarded an ask of a client or another node, and still has to pass the reply back."""
         asks = [slot for peer in self._by_address.values() for slot in peer.asks.values()]
-        return any(isinstance(slot, RemoteReplyRef) and not slot.closed for slot in asks)
+        relayed = (slot for slot in asks if isinstance(slot, RemoteReplyRef) and not slot.closed)
+        return any(with_streams or not slot.is_stream for slot in relayed)
 
     def leave(self) -> None:
         """Stop connecting to other nodes, because this node is leaving."""

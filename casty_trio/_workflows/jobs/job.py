@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypeVar, Unpac
 
 from msgspec.structs import replace
 
+from casty_trio._actors.objects.reentrant import refuse_reentrant
 from casty_trio._base.interfaces.workflow_handle import JobArguments
 from casty_trio._base.validation import refuse
 from casty_trio._wire.serialization.types.message_types import signature_of
@@ -142,6 +143,7 @@ def job(function: Callable[..., Any] | None = None, /, **options: Unpack[JobKeyw
 def _check_function(function: Any) -> None:
     if isinstance(function, JobBase) or step_of(function) is not None:
         raise SettingsError(f"{function.__name__} is a job or a step already: keep one @job, which takes all options")
+    refuse_reentrant(function)
     inner = inspect.unwrap(function)
     if not (inspect.isfunction(inner) or inspect.ismethod(inner)):
         refuse("the function of @job", function, "a function; options are keywords, as in @job(name=...)")
