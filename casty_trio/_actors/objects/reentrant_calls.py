@@ -63,7 +63,7 @@ class ReentrantCalls:
         self.tasks: dict[BackgroundTask, None] = {}
         self._cell = cell
         self._object = instance
-        self._limits = limits
+        self._limits: Mapping[str, float] = limits
         self._reply = reply
         self._stash = cell.extras.stash
         self._running: Counter[str] = Counter()
