@@ -70,7 +70,7 @@ class HeldMethodCalls(msgspec.Struct, frozen=True):
 
     Attributes:
         includes_caller: returns whether the running code is a part of the method. Actors that it spawns are not, nor are
-            tasks that outlive it.
+            tasks that outlive it. The ``run`` of a workflow has such an object, too, and there this function raises.
     """
 
     calls: list[HeldCall]
@@ -78,6 +78,12 @@ class HeldMethodCalls(msgspec.Struct, frozen=True):
 
 
 method_calls: Final[ContextVar[HeldMethodCalls | None]] = ContextVar("casty_trio.method_calls", default=None)
+
+
+def refuse_in_workflow() -> None:
+    """Pause the calling workflow if its ``run`` is about to use an actor or a topic. `held_calls` does that, too."""
+    if (method := method_calls.get()) is not None:
+        method.includes_caller()
 
 
 @contextmanager

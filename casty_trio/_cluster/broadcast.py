@@ -88,7 +88,7 @@ class AllMembersRef(BroadcastRef[Any], LastingRef[Any]):
             self._cluster.runtime.dead_letter(message, self, NO_MEMBER)
 
     async def send(self, message: object) -> None:
-        self._cluster.runtime.check_thread()
+        self._cluster.runtime.check_loop()
         actors = self._actors()
         if not all(map(self._is_local, actors)):
             self._cluster.node.codec.encode(message, self._cluster.node.peers.write_ref)  # may fail, before anybody gets it

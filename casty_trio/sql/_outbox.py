@@ -32,7 +32,7 @@ from casty_trio._base.interfaces.workflow_handle import (
 from casty_trio._base.settings import Settings, SettingsSection, merge_settings
 from casty_trio._base.validation import check_types, refuse
 from casty_trio._durable.entities.gateway import EntityGateway
-from casty_trio._durable.entities.proxy import ProxyWrapper, RemoteMethod, new_proxy
+from casty_trio._durable.entities.proxy import ProxyWrapper, new_proxy, remote_method_of
 from casty_trio._stores.postgres.store import PostgresStore
 from casty_trio._stores.records import StoredMessage
 from casty_trio._stores.runs.outbox import stored_command
@@ -290,10 +290,10 @@ class Outbox:
             if inspect.iscoroutine(method):
                 method.close()
                 raise UsageError("the outbox takes the method and its arguments, as in (account.deposit, 30): no call")
-            if not isinstance(method, RemoteMethod):
+            if (remote := remote_method_of(method)) is None:
                 refuse("method", method, "a method of outbox.entity(...) or outbox.workflow(...)")
-            self._check_own(method, method.target.gateway)
-            return method.as_stored(method.method.bind(args, kwargs), tracer)
+            self._check_own(remote, remote.target.gateway)
+            return remote.as_stored(remote.method.bind(args, kwargs), tracer)
 
     def _encode_starts(self, cls: Any, items: Iterable[object], options: Mapping[str, object]) -> list[StoredMessage]:
         with self._lock(), open_tracer(self._settings.traces, self._env, lambda: "outbox") as tracer:

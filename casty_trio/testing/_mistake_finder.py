@@ -106,7 +106,8 @@ class MistakeFinder:
 
     def _on_call(self, function: object, caller: FrameType) -> None:
         package = str(caller.f_globals.get("__name__")).partition(".")[0]
-        is_library = package == "casty_trio" or str(caller.f_globals.get("__file__")).startswith(LIBRARY_FOLDERS)
+        file = str(caller.f_globals.get("__file__"))
+        is_library = package == "casty_trio" or file.startswith(LIBRARY_FOLDERS) or "site-packages" in file
         # Libraries put times and ids into their logs and messages, and the program cannot change that.
         if (is_library and package not in self._packages) or is_exempt(caller):
             return

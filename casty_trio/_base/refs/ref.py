@@ -43,7 +43,19 @@ class Destination(msgspec.Struct, frozen=True):
     path: str = ""
 
 
-class ActorRef(Generic[M_contra], metaclass=_PlainChecks):
+class Uncopied:
+    """A handle of something else, such as a ref or a proxy. Its copy is the handle itself."""
+
+    __slots__ = ()
+
+    def __copy__(self) -> Self:
+        return self
+
+    def __deepcopy__(self, memo: dict[int, object]) -> Self:
+        return self
+
+
+class ActorRef(Uncopied, Generic[M_contra], metaclass=_PlainChecks):
     """A reference to an actor that accepts messages of type ``M``.
 
     Refs are values: they are hashable, and equal if they refer to the same incarnation of an actor. You can send a ref in a
@@ -153,12 +165,6 @@ class ActorRef(Generic[M_contra], metaclass=_PlainChecks):
     def __get_pydantic_core_schema__(cls, source: object, handler: object) -> dict[str, object]:
         """Let pydantic models have refs in their fields."""
         return {"type": "is-instance", "cls": cls}
-
-    def __copy__(self) -> Self:
-        return self  # refs are immutable values, and a copy would have counters of its own
-
-    def __deepcopy__(self, memo: dict[int, object]) -> Self:
-        return self
 
     def __reduce__(self) -> NoReturn:
         raise TypeError(f"{self!r} cannot be pickled: send a ref to another process in a message")

@@ -105,7 +105,7 @@ class ClientActorRef(WatchableRef[Any]):
             self.add_watcher(slot)
 
     async def send(self, message: object) -> None:
-        self._clients.runtime.check_thread()
+        self._clients.runtime.check_loop()
         try:
             connection = self._connection()
             await connection.link.send(FrameKind.ACTOR, self._body(connection, self._traced(message)))

@@ -144,7 +144,7 @@ class RemoteReplyRef(ReplySlot):
     async def send(self, message: object) -> None:
         """As `tell`, but wait for room on the connection, at most until the ask is over."""
         connection = self.connection
-        connection.runtime.check_thread()
+        connection.runtime.check_loop()
         if self.closed:
             await checkpoint()
             connection.runtime.dead_letter(message, self, late_reply_reason(self), late=True)

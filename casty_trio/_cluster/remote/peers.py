@@ -139,7 +139,7 @@ class RemoteRef(WatchableRef[Any]):
             self._peer.refuse_reply(messages.pack_failure(0, self._path, error, self._target_uid), self._uid)
 
     async def send(self, message: object) -> None:
-        self._peers.runtime.check_thread()
+        self._peers.runtime.check_loop()
         peer = self._peer
         try:
             name, body = peer.encode(self._traced(message))

@@ -113,7 +113,7 @@ class EntityDelivery:
 
     async def send(self, entity_id: str, message: object) -> None:
         """Like `deliver`, but wait while the entity's mailbox, this node's buffer or the connection is full."""
-        self.node.runtime.check_thread()
+        self.node.runtime.check_loop()
         await checkpoint()
         check_entity_message(self.shard_type, entity_id, message)
         message = self.node.remote.check.copy(message)

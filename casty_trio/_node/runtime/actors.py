@@ -8,6 +8,7 @@ from typing import Any, cast
 
 from casty_trio._actors.behaviors.behavior import Broadcasted, Sharded, Singleton
 from casty_trio._actors.behaviors.projection import Projection
+from casty_trio._base.held_calls import refuse_in_workflow
 from casty_trio._base.interfaces.context import Behavior, Mailbox
 from casty_trio._base.refs.ref import ActorRef
 from casty_trio._cluster.broadcast import spawn_broadcasted
@@ -30,6 +31,7 @@ class ClusterActors:
 
     def spawn(self, behavior: Behavior[Any], name: str | None = None, *, mailbox: Mailbox | None = None) -> ActorRef[Any]:
         """Start a local top-level actor, or this node's part of a sharded type, singleton, projection or broadcast."""
+        refuse_in_workflow()
         if issubclass(type(behavior), Sharded):
             return self._spawn_sharded(cast("Sharded[Any]", behavior), name, mailbox)
         if isinstance(behavior, Projection):

@@ -25,8 +25,14 @@ EVENTS: Final = {
     **dict.fromkeys(("_thread.start_new_thread", "_thread.start_joinable_thread"), "a thread"),
 }
 
-EXEMPT: Final = ("importlib", "logging", "opentelemetry", "sentry_sdk", "pydevd", "pdb", "bdb")
+EXEMPT: Final = ("importlib", "logging", "loguru", "structlog", "opentelemetry", "sentry_sdk", "pydevd", "pdb", "bdb")
 """Modules that may do I/O inside a workflow's ``run``, because that I/O cannot change a replay."""
+
+WRAPPERS: Final = (
+    *(f"sentry_sdk.{name}" for name in ("ai", "crons", "integrations", "traces", "tracing_utils", "utils")),
+    *(f"opentelemetry.{name}" for name in ("instrumentation", "util")),
+)
+"""The parts of those modules that wrap the code of the program, or its I/O."""
 
 
 class EndlessCode(LoopMistake):
@@ -46,7 +52,8 @@ def refuse_blocking_io() -> None:
 
 
 def _audit(event: str, arguments: tuple[object, ...]) -> None:
-    if event not in EVENTS or (loop := running_workflow_loop()) is None:
+    # The hook outlives this module, whose globals Python sets to None at its exit.
+    if not EVENTS or event not in EVENTS or (loop := running_workflow_loop()) is None:
         return
     if not _is_for_datagrams(event, arguments) and not is_exempt(sys._getframe(1)):  # pyright: ignore[reportPrivateUsage] # it is documented
         reason = f"run uses {EVENTS[event]}: {USE_A_STEP}"
@@ -70,7 +77,16 @@ def _frames_on_loop(frame: FrameType | None) -> Iterator[FrameType]:
 
 def is_exempt(frame: FrameType | None) -> bool:
     """Whether one of the modules in `EXEMPT` has called the code of this frame."""
-    return any(str(each.f_globals.get("__name__")).lstrip("_").startswith(EXEMPT) for each in _frames_on_loop(frame))
+    names = (str(each.f_globals.get("__name__")).lstrip("_") for each in _frames_on_loop(frame))
+    return any(name.startswith(EXEMPT) and not name.startswith(WRAPPERS) for name in names)
+
+
+def refuse_messages() -> bool:
+    """Pause a ``run`` that uses an actor or a topic. Returns whether the caller is exempt code, such as a log handler."""
+    loop = running_workflow_loop()
+    if loop is not None and not is_exempt(sys._getframe(1)):  # pyright: ignore[reportPrivateUsage] # it is documented
+        loop.refuse("run uses an actor or a topic, which each replay would repeat: do that in a step, or call an entity")
+    return loop is not None
 
 
 def refuse_unordered_tasks(loop: WorkflowLoop) -> None:

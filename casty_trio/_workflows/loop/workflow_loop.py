@@ -32,7 +32,9 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
 import anyio
 import sniffio
 
+from casty_trio._base.held_calls import HeldCall
 from casty_trio._workflows.loop.timers import Handle, LoopTimers
+from casty_trio.errors import CastyError
 
 T = TypeVar("T")
 
@@ -148,6 +150,7 @@ class WorkflowLoop(EventLoop):
         cancel_causes: the exceptions whose handlers have cancelled a task, as the exit of a task group does.
         host_exception: the exception that the caller of `run` is handling. ``sys.exception`` shows it to the tasks, too.
         warnings: the warnings that the owner has not taken yet.
+        held_calls: the tells of log handlers. They are sent after `run`, because actors need the event loop of the node.
         is_closing: whether a cancellation ends each wait immediately, and starts no compensation.
         saga_bug: the first exception that has kept a saga from running its compensations. The owner pauses for it.
         compensated: the timeouts and cancellations for which sagas have compensated, by their ids.
@@ -166,6 +169,7 @@ class WorkflowLoop(EventLoop):
         self.cancel_causes: dict[int, Exception] = {}
         self.host_exception: BaseException | None = None
         self.warnings: dict[str, None] = {}
+        self.held_calls: list[HeldCall] = []
         self.is_closing: bool = False
         self.saga_bug: BaseException | None = None
         self.compensated: dict[int, BaseException] = {}
@@ -217,6 +221,11 @@ class WorkflowLoop(EventLoop):
             self.host_exception = None
             self.thread = 0
             self.running_task = None
+        while self.held_calls:
+            try:
+                self.held_calls.pop(0)()
+            except CastyError as error:
+                self.warn(f"a message of a log handler was not sent: {error}")
 
     @property
     def progress(self) -> tuple[int, int, int]:

@@ -22,7 +22,7 @@ from pathlib import Path
 from types import FrameType
 from typing import TypeVar
 
-from casty_trio import ActorRef, Behaviors, ClusterClient, ClusteredActorSystem, Queue, Workflow, job, step
+from casty_trio import Actor, ActorRef, Behaviors, ClusterClient, ClusteredActorSystem, Queue, Workflow, job, step
 from casty_trio._stores.sqlite.store import Database
 from casty_trio.stores import MemoryStore
 from casty_trio.testing import Simulation, simulate
@@ -71,6 +71,26 @@ def local_ask(node: ClusteredActorSystem, client: ClusterClient) -> Operation:
     return lambda _: node.ask(ref, counting.Get)
 
 
+class Tally(Actor):
+    def __init__(self) -> None:
+        self.total = 0
+
+    async def add(self, amount: int) -> int:
+        self.total += amount
+        return self.total
+
+
+def method_calls(told: int, node: ClusteredActorSystem, client: ClusterClient) -> Operation:
+    tally = node.proxy(Tally, node.spawn(Behaviors.of(Tally)))
+
+    async def run(_: int) -> None:
+        for _ in range(told):
+            node.tell(tally.add, 1)
+        await tally.add(1)
+
+    return run
+
+
 def remote_ask(node: ClusteredActorSystem, client: ClusterClient) -> Operation:
     ref: ActorRef[counting.Message] = client.entity_ref(counting.SHARD_TYPE, "a")
     return lambda _: client.ask(ref, counting.Get)
@@ -101,6 +121,8 @@ def function_job(node: ClusteredActorSystem, client: ClusterClient) -> Operation
 
 OPERATIONS: dict[str, Callable[[ClusteredActorSystem, ClusterClient], Operation]] = {
     "local ask": local_ask,
+    "awaited method": partial(method_calls, 0),
+    "100 told methods": partial(method_calls, 100),
     "remote ask": remote_ask,
     "call of an entity": entity_call,
     "workflow": partial(workflow, workflows.Steps, WORKFLOW_STEPS),
