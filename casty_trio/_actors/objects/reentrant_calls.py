@@ -121,7 +121,7 @@ class ReentrantCalls:
         cause = cell.current.cause
         tracer = cell.runtime.tracer
         span = nullcontext() if tracer is None or cause is None else tracer.start_handler(cell, cause).around()
-        task = BackgroundTask(math.inf, is_call=True, ask=slot)
+        task = BackgroundTask(math.inf, is_call=True, is_stream=call.item_class is not None, ask=slot)
         cell.ensure_children().start_task(partial(self._run, call, task, meter, span), call.signature.title, task)
         self.tasks[task] = None
         self._running[call.signature.name] += 1
@@ -160,7 +160,8 @@ class ReentrantCalls:
     async def _call_method(self, call: MethodCall, slot: ReplySlot | None) -> object:
         timeout = self._cell.policy.handler_timeout
         args, kwargs = call.split_arguments()
-        with StopScope(current_time() + timeout) as time_limit:
+        time_limit = StopScope(current_time() + timeout)
+        with time_limit if timeout < math.inf else nullcontext():
             method = partial(getattr(self._object, call.signature.name), *args, **kwargs)
             if call.item_class is not None:
                 return await send_items(self._cell, call, slot, method, time_limit)

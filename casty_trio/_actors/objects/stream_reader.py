@@ -69,8 +69,20 @@ class StreamAsk(AskSlot):
         self._parking = reader
         self._start_timer = self._runtime.call_later(self._timeout, self.expire)
         self.asker = running_task()
-        if self.asker is not None:
-            self.asker.asks[id(self)] = self
+
+    async def wait(self) -> None:
+        """Wait for an item or the end. Only meanwhile can the reading task be a part of a circle."""
+        assert self._parking is not None  # the ask is open
+        self.asker = running_task()
+        asks = {} if self.asker is None else self.asker.asks
+        asks[id(self)] = self
+        try:
+            await self._parking.park()
+        finally:
+            del asks[id(self)]
+
+    def allow_repetition(self) -> None:
+        """Do nothing, because a stream is never repeated."""
 
     def receive(self, message: object, slot: ReplySlot | None) -> bool:
         """Take `STARTED`, or an item with its ask. Returns False for anything else."""
@@ -90,7 +102,7 @@ class StreamAsk(AskSlot):
 
     def _end_wait(self) -> None:
         self._start_timer.close()
-        super()._end_wait()
+        self._parking = self.asker = None
 
 
 class ReaderRef(AskableRef[Any]):
@@ -175,7 +187,7 @@ class StreamReader(AbstractAsyncContextManager["StreamReader", None], AsyncItera
                     item_ask.tell(True)
         self._is_reading = True
         try:
-            await (self._parking.park() if ask.unread is None and not ask.closed else self._runtime.loop.checkpoint())
+            await (ask.wait() if ask.unread is None and not ask.closed else self._runtime.loop.checkpoint())
         finally:
             self._is_reading = False
         self._check_open()

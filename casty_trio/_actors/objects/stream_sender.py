@@ -15,7 +15,7 @@ from casty_trio._actors.refs import ReplySlot
 from casty_trio._base.event_loop import StopScope, allow_clean_up, current_time
 from casty_trio._base.event_loop.open_scopes import close_open_scopes
 from casty_trio._base.refs.call import refuse_passed_self
-from casty_trio.errors import ApplicationError, AskError, UsageError
+from casty_trio.errors import ApplicationError, CastyError
 
 if TYPE_CHECKING:
     from casty_trio._actors.cell import ActorCell
@@ -61,6 +61,6 @@ async def _send_item(cell: ActorCell[Any], call: Any, item: object) -> str | Non
     try:
         refuse_passed_self((item,))
         await cell.runtime.ask(call.reader, lambda _: call.item_class(item), math.inf)
-    except (ApplicationError, AskError, UsageError) as error:
+    except (ApplicationError, CastyError) as error:
         return f"an item was not delivered: {error}"
     return None

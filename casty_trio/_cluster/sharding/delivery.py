@@ -105,7 +105,7 @@ class EntityDelivery:
         entity = None if isinstance(message, ShardQuery) else self.entities.running(entity_id)
         if slot is not None and entity is not None:  # the message may be held until the actor has ended
             entity.ref.refuse_circular_ask()
-        if slot is None and entity is not None and entity.work.includes_caller:
+        if slot is None and entity is not None and entity.work.is_result(message):
             entity.take_result(message)  # a result, for which the actor waits before its shard moves
         else:
             self.node.runtime.check_thread()
