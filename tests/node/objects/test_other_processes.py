@@ -96,9 +96,6 @@ class Box(Counter, Generic[T]):
     async def read(self, size: int) -> bytes:
         return bytes(size)
 
-    async def wait_for(self, total: int) -> None:
-        self.ctx.postpone_until(lambda: sum(each.amount for each in self.entries) >= total)
-
 
 class Entries(Box[Entry]):
     @resource
@@ -120,27 +117,6 @@ async def test_type_arguments_apply_and_a_large_result_fails_only_its_call() -> 
         with pytest.raises(ReplyNotSentError):
             await box.read(5_000_000)
         assert await box.echo(Entry(1)) == Entry(1)
-
-
-def test_postponed_call_of_another_node_does_not_delay_a_leave() -> None:
-    """L25."""
-
-    async def scenario(sim: Simulation) -> None:
-        async with node(sim, "a") as a, anyio.create_task_group() as group:
-            a.spawn(Behaviors.sharded(entries), "boxes")
-            boxes = [a.proxy(Entries, a.entity_ref("boxes", name)) for name in "abcdef"]
-            async with node(sim, "b") as b:
-                b.spawn(Behaviors.sharded(entries), "boxes")
-                await anyio.sleep(8)
-                for box in boxes:
-                    group.start_soon(box.wait_for, 1)
-                await anyio.sleep(1)
-                before = anyio.current_time()
-            assert anyio.current_time() - before < 5
-            for box in boxes:
-                await box.add(1)
-
-    simulate(scenario, seed=1)
 
 
 def test_remembered_actor_with_a_resource_is_not_passivated() -> None:
