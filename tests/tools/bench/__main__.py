@@ -19,11 +19,11 @@ from fnmatch import fnmatch
 from functools import partial
 from pathlib import Path
 
-from tests.tools.bench.catalog import OUR_PROGRAMS, PROGRAMS
+from tests.tools.bench.catalog import LOCAL_PEERS, OUR_PROGRAMS, PROGRAMS
 from tests.tools.bench.machine import PACKAGES, installed, processor
 from tests.tools.bench.report import PAGE, README, as_text, updated
 from tests.tools.bench.results import PUBLISHED, Results, load, save
-from tests.tools.bench.runner import PACKAGE, ROOT, Run, run_program, take_turns
+from tests.tools.bench.runner import PACKAGE, ROOT, Run, best_of_core_counts, run_program, take_turns
 
 
 def parse() -> argparse.Namespace:
@@ -78,6 +78,8 @@ def main() -> None:
     programs: dict[str, Run] = {}
     for program in options.programs:
         programs[program] = partial(run_program, program, ROOT, options.timeout)
+        if program in LOCAL_PEERS:
+            programs[program] = partial(best_of_core_counts, programs[program])
         if options.baseline and program in OUR_PROGRAMS:
             programs[f"{program} (baseline)"] = partial(run_program, program, options.baseline, options.timeout)
     results = open_results(options.json, options.rounds)

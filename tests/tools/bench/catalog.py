@@ -24,8 +24,15 @@ class Row:
 LOCAL = {OURS: "local messages plain", "pykka": "pykka_local", "xoscar": "xoscar_actors local"}
 LOCAL_ASYNC = LOCAL | {OURS: "local messages async"}
 REMOTE = {OURS: "client", "xoscar": "xoscar_actors remote"}
-METHODS = {OURS: "methods local", "pykka": "pykka_local methods", "xoscar": "xoscar_actors local"}
+METHODS = {
+    OURS: "methods local",
+    "bare Trio": "trio_by_hand",
+    "pykka": "pykka_local methods",
+    "xoscar": "xoscar_actors local",
+}
 REMOTE_METHODS = {OURS: "methods remote", "xoscar": "xoscar_actors remote", "Ray": "calls_ray"}
+STREAMS = {OURS: "streams local", "xoscar": "xoscar_actors local"}
+REMOTE_STREAMS = {OURS: "streams remote", "xoscar": "xoscar_actors remote", "tractor": "tractor_stream"}
 SAVINA = {OURS: "savina casty_trio plain", "bare Trio": "savina trio plain", "pykka": "savina pykka plain"}
 SAVINA_AWAIT = {column: program.replace("plain", "await") for column, program in SAVINA.items()}
 CALLS = {
@@ -51,12 +58,18 @@ TABLES: Mapping[str, Sequence[Row]] = {
         Row("Between processes, 64 callers", "ask_64_per_s", REMOTE_METHODS),
         Row("... one caller", "ask_per_s", REMOTE_METHODS),
     ),
+    "Streams and reentrant calls": (
+        Row("Items per second in one process", "items_per_s", STREAMS),
+        Row("... between processes", "items_per_s", REMOTE_STREAMS),
+        Row("Time of a reentrant call, in ordinary calls", "reentrant_times", {OURS: STREAMS[OURS]}),
+        Row("20 000 told calls behind a `limit`, in MiB", "waiting_mib", {OURS: STREAMS[OURS]}),
+    ),
     "Actors in memory": (
         Row("Tells per second in one process", "tell_per_s", LOCAL),
         Row("... with an async handler", "tell_per_s", LOCAL_ASYNC),
         Row("Asks per second in one process", "ask_per_s", LOCAL),
         Row("... with an async handler", "ask_per_s", LOCAL_ASYNC),
-        Row("Asks per second over TCP, 64 callers", "ask_64_per_s", REMOTE),
+        Row("Asks per second over TCP, plain handler, 64 callers", "ask_64_per_s", REMOTE),
         Row("... one caller", "ask_per_s", REMOTE),
         Row("Tells per second over TCP", "tell_per_s", REMOTE),
         Row("New actors per second", "spawn_per_s", SPAWNING),
@@ -113,6 +126,7 @@ TABLES: Mapping[str, Sequence[Row]] = {
 SUMMARY = (
     Row("Method calls in one process", "ask_per_s", METHODS),
     Row("Method calls over TCP, 64 callers", "ask_64_per_s", REMOTE_METHODS),
+    Row("Items of one stream over TCP", "items_per_s", REMOTE_STREAMS),
     Row("Tells in one process, plain handler", "tell_per_s", LOCAL),
     Row("Asks in one process, async handler", "ask_per_s", LOCAL_ASYNC),
     Row("Hops in a ring, handlers with `await`", "ring_per_s", SAVINA_AWAIT),
@@ -127,3 +141,5 @@ ROWS = [row for rows in TABLES.values() for row in rows]
 PROGRAMS = list(dict.fromkeys(program for row in ROWS for program in row.programs.values()))
 """In the order of their turns. Compared programs are close together, so that a slow minute affects them alike."""
 OUR_PROGRAMS = list(dict.fromkeys(row.programs[OURS] for row in ROWS))
+LOCAL_PEERS = {each for programs in (LOCAL, METHODS, SAVINA, SAVINA_AWAIT) for each in programs.values()} - {*OUR_PROGRAMS}
+"""They run on one core and on all, and the better rate counts. Threads of Python switch much faster on one core."""

@@ -52,6 +52,17 @@ def run_program(program: str, checkout: Path, timeout: float) -> dict[str, float
     return figures
 
 
+def best_of_core_counts(run: Run) -> dict[str, float]:
+    """Run a program on one core and on all cores, and return the higher of each rate."""
+    cores = os.sched_getaffinity(0)
+    os.sched_setaffinity(0, {min(cores)})  # the program inherits it
+    try:
+        on_one_core = run()
+    finally:
+        os.sched_setaffinity(0, cores)
+    return {key: max(rate, on_one_core[key]) for key, rate in run().items()}
+
+
 def kill_with_descendants(pid: int) -> None:
     root = psutil.Process(pid)
     for process in (root, *root.children(recursive=True)):

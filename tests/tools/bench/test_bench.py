@@ -1,5 +1,7 @@
 """The rounds and the tables of the benchmarks, with fixed numbers instead of measurements."""
 
+import os
+import sys
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -11,7 +13,7 @@ from tests.tools.bench.programs.savina.frameworks import FRAMEWORKS
 from tests.tools.bench.programs.savina.patterns import SIZES, Pattern, Spawn, Tell, ring
 from tests.tools.bench.report import DASH, PAGE, README, summary, table, updated
 from tests.tools.bench.results import PUBLISHED, Results, load, save
-from tests.tools.bench.runner import ProgramError, take_turns
+from tests.tools.bench.runner import ProgramError, best_of_core_counts, take_turns
 
 
 @pytest.mark.parametrize("page", [README, PAGE], ids=lambda page: page.name)
@@ -87,3 +89,12 @@ def test_saved_measurement_continues_with_its_missing_runs(tmp_path: Path) -> No
     results = load(tmp_path / "run.json")
     list(take_turns({"a": lambda: {"rate": 2}}, 2, results))
     assert results.runs == {"a": [{"rate": 1}, {"rate": 2}]}
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="it sets the cores of a process")
+def test_local_peer_gets_the_better_of_one_core_and_all_cores() -> None:
+    def run() -> dict[str, float]:
+        cores = len(os.sched_getaffinity(0))
+        return {"threads": 1 / cores, "processes": cores}
+
+    assert best_of_core_counts(run) == {"threads": 1, "processes": len(os.sched_getaffinity(0))}

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 
 import anyio
 
-from casty_trio import Actor, ApplicationError, Behavior, Behaviors, Call, ServiceKey, resource
+from casty_trio import Actor, ApplicationError, Behavior, Behaviors, Call, ServiceKey, reentrant, resource
 
 
 class RefusedError(ApplicationError):
@@ -39,6 +39,15 @@ class Counter(Actor):
         self._log.append("start")
         await anyio.sleep(seconds)
         self._log.append("end")
+
+    @reentrant(limit=2)
+    async def work_concurrently(self, seconds: float) -> None:
+        await self.work(seconds)
+
+    @reentrant
+    async def count(self, limit: int) -> AsyncIterator[int]:
+        for number in range(limit):
+            yield number
 
     async def refuse(self) -> None:
         raise RefusedError

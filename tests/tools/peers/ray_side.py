@@ -4,7 +4,7 @@ import asyncio
 import importlib
 import os
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any
 
 import psutil
@@ -48,6 +48,13 @@ class PlainWorker:
         self._log.append("start")
         await asyncio.sleep(1)
         self._log.append("end")
+        return self._log
+
+    async def count(self, limit: int) -> AsyncIterator[int]:
+        for number in range(limit):
+            yield number
+
+    async def read_log(self) -> list[str]:
         return self._log
 
 
@@ -159,3 +166,21 @@ def test_only_there_scheduling_by_resources() -> None:
         ray.get(call, timeout=3)
     ray.kill(first)
     assert ray.get(call) == 1
+
+
+def test_limit_of_concurrent_calls() -> None:
+    worker = Worker.options(max_concurrency=2).remote()
+    assert ray.get([worker.work.remote() for _ in range(3)])[-1][:3] == ["start", "start", "end"]
+
+
+def test_cancel_a_call() -> None:
+    worker = Worker.remote()
+    call = worker.work.remote()
+    assert ray.get(worker.read_log.remote()) == ["start"]
+    ray.cancel(call)
+    assert ray.get(worker.work.remote()) == ["start", "start", "end"]
+
+
+def test_generator() -> None:
+    worker = Worker.remote()
+    assert [ray.get(each) for each in worker.count.remote(3)] == [0, 1, 2]

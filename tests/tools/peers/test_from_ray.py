@@ -129,3 +129,31 @@ async def test_function_as_an_argument() -> None:
     async with ClusteredActorSystem("counting") as node:
         with pytest.raises(UnsupportedTypeError, match="Callable"):
             node.spawn(Behaviors.singleton(Behaviors.of(Calculator)), "calculator")
+
+
+@pytest.mark.usefixtures("autojump_clock")
+async def test_limit_of_concurrent_calls() -> None:
+    log: list[object] = []
+    async with ActorSystem() as system:
+        counter = await system.start(Counter, 0, log)
+        for _ in range(3):
+            system.tell(counter.work_concurrently, 1)
+    assert log[1:4] == ["start", "start", "end"]
+
+
+@pytest.mark.usefixtures("autojump_clock")
+async def test_cancel_a_call() -> None:
+    log: list[object] = []
+    async with ActorSystem() as system:
+        counter = await system.start(Counter, 0, log)
+        with anyio.move_on_after(0.5):
+            await counter.work_concurrently(1)
+        await counter.work_concurrently(1)
+        assert log[1:] == ["start", "start", "end"]
+
+
+async def test_generator() -> None:
+    async with ActorSystem() as system:
+        counter = await system.start(Counter)
+        async with system.stream(counter.count, 3) as numbers:
+            assert [number async for number in numbers] == [0, 1, 2]

@@ -4,20 +4,12 @@ import os
 
 import anyio
 import pytest
-from anyio.abc import ObjectSendStream
 
-from casty_trio import Actor, ActorSystem, Behaviors, ClusteredActorSystem
-from casty_trio.errors import ActorFailedError, UnsupportedTypeError
-from tests.tools.peers.counter import COUNTERS, Counter, RefusedError
+from casty_trio import Actor, ActorSystem, Behaviors, ClusterClient, ClusteredActorSystem
+from casty_trio.errors import ActorFailedError
+from tests.tools.peers.counter import COUNTERS, Counter, RefusedError, new_counter
 
 pytestmark = pytest.mark.anyio
-
-
-class Numbers(Actor):
-    async def count(self, limit: int, results: ObjectSendStream[int]) -> None:
-        async with results:
-            for number in range(limit):
-                await results.send(number)
 
 
 async def test_start_and_call() -> None:
@@ -32,11 +24,12 @@ def test_function_in_another_process(loop_name: str) -> None:
 
 
 async def test_stream_of_replies() -> None:
-    send, receive = anyio.create_memory_object_stream[int]()
-    async with ActorSystem() as system, receive:
-        numbers = await system.start(Numbers)
-        system.tell(numbers.count, 3, send)
-        assert [number async for number in receive] == [0, 1, 2]
+    async with ClusteredActorSystem("counting") as node:
+        node.spawn(Behaviors.sharded(new_counter), "counters")
+        async with ClusterClient([node.address], "counting") as client:
+            counter = client.proxy(Counter, client.entity_ref("counters", "ann"))
+            async with client.stream(counter.count, 3) as numbers:
+                assert [number async for number in numbers] == [0, 1, 2]
 
 
 async def test_lookup() -> None:
@@ -112,13 +105,8 @@ async def test_cancelled_caller() -> None:
     log: list[object] = []
     async with ActorSystem() as system:
         counter = await system.start(Counter, 0, log)
-        with anyio.move_on_after(1):
-            await counter.work(2)
-        await anyio.sleep(2)
-        assert log == ["on_start", "start", "end"]
-
-
-async def test_stream_between_processes() -> None:
-    async with ClusteredActorSystem("counting") as node:
-        with pytest.raises(UnsupportedTypeError, match="ObjectSendStream"):
-            node.spawn(Behaviors.singleton(Behaviors.of(Numbers)), "numbers")
+        for method in (counter.work, counter.work_concurrently):
+            with anyio.move_on_after(1):
+                await method(2)
+            await anyio.sleep(2)
+        assert log == ["on_start", "start", "end", "start"]

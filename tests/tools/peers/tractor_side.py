@@ -171,7 +171,7 @@ async def test_cancelled_caller() -> None:
 
 
 @in_trio
-async def test_stream_between_processes() -> None:
+async def test_only_there_stream_in_both_directions() -> None:
     async with running_actor() as portal, portal.open_context(echo) as (ctx, _), ctx.open_stream() as stream:
         await stream.send("hello")
         assert await stream.receive() == "hello"

@@ -16,7 +16,8 @@ from tests.tools.bench.programs.serving import server
 
 
 class Counter(Actor):
-    total = 0
+    def __init__(self) -> None:
+        self.total = 0
 
     async def add(self, amount: int) -> None:
         self.total += amount
