@@ -39,6 +39,7 @@ from casty_trio._base.refs.entity import ShardEnvelope
 from casty_trio._base.refs.keyed_message import KeyedMessage
 from casty_trio._base.refs.ref import Destination
 from casty_trio._base.refs.traced_message import LAST_TIME, MAX_BAGGAGE, TraceContext, TracedMessage
+from casty_trio._wire.serialization.types.method_calls import StreamItem
 from casty_trio._wire.serialization.types.type_names import wire_name
 from casty_trio.errors import ApplicationError
 
@@ -476,7 +477,7 @@ def _is_call(message: object) -> bool:
 
 def _is_internal(message: object) -> bool:
     """Whether a message is one of the library: an event, a query, an envelope, or one that is only forwarded."""
-    return is_library_module(type(message).__module__)
+    return is_library_module(type(message).__module__) or isinstance(message, StreamItem)
 
 
 def _content_of(message: object) -> tuple[object, str]:

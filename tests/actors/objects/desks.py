@@ -107,6 +107,12 @@ class Desk(Actor):
     async def reentrant_circle(self, other: ActorRef[Call[Desk]], delay: float = 0) -> int:
         return await self.circle(other, delay)
 
+    @reentrant
+    async def crawl(self, pages: int) -> None:
+        await self.work(1, pages)
+        if pages > 1:
+            self.ctx.tell(self.crawl, pages - 1)
+
     async def quit(self) -> None:
         self.ctx.stop(self)
 

@@ -8,7 +8,7 @@ from typing import Any
 import anyio
 import pytest
 
-from casty_trio import Actor, ActorRef, ActorSystem, ApplicationError, Behaviors, Call, reentrant
+from casty_trio import Actor, ActorRef, ActorSystem, ApplicationError, Behaviors, Call, reentrant, resource
 from casty_trio.errors import ActorFailedError, ActorStoppedError, AskTimeoutError, ReplyNotSentError, UsageError
 from tests.actors.objects.desks import Desk, about, later, logged, open_desk, outcomes, read, steps
 from tests.helpers.event_loops import only_on_asyncio, only_on_trio
@@ -244,3 +244,28 @@ async def test_call_that_a_router_has_forwarded_ends_with_an_error() -> None:
         with pytest.raises(ReplyNotSentError, match="do not forward the call"):
             await read(system, system.proxy(Desk, router).listen)
         assert steps() == []
+
+
+async def test_open_stream_is_no_wait_of_its_actor_while_nobody_reads() -> None:
+    """L25: so the generator may call that actor."""
+
+    class Source(Actor):
+        @reentrant
+        async def call_back(self, desk: ActorRef[Call[Desk]]) -> AsyncIterator[int]:
+            yield await later(1, self.ctx.proxy(Desk, desk).work(0, 7))
+
+    class Follower(Desk):
+        @resource
+        async def items(self) -> AsyncIterator[AsyncIterator[int]]:
+            async with self.ctx.stream(source.call_back, self.ref) as items:
+                yield items
+
+        @reentrant
+        async def first(self) -> int:
+            return await anext(self.items)
+
+    async with ActorSystem() as system:
+        source = await system.start(Source)
+        follower = await system.start(Follower)
+        await follower.ordinary(2)
+        assert await follower.first() == 7

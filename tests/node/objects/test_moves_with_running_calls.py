@@ -140,6 +140,41 @@ def test_reply_of_an_actor_in_a_client_passes_a_contact_that_leaves() -> None:
     simulate(scenario, seed=1)
 
 
+@pytest.mark.parametrize("place", HOSTED)
+def test_chain_of_told_calls_continues_on_the_next_node(place: str) -> None:
+    """L28: each call tells the next one."""
+
+    async def scenario(sim: Simulation) -> None:
+        async with desk_on_leaving_node(sim, place) as (b, desk):
+            b.tell(desk.crawl, 30)
+            await anyio.sleep(35)
+        assert logged("ended") == list(range(30, 0, -1))
+        assert LOG.index(("closed", 0)) < LOG.index(("started", 26))
+
+    simulate(scenario, seed=1)
+
+
+@pytest.mark.parametrize("place", HOSTED)
+def test_running_call_reaches_its_own_actor_during_a_move(place: str) -> None:
+    """L28."""
+
+    async def scenario(sim: Simulation) -> None:
+        async with desk_on_leaving_node(sim, place) as (_, desk):
+            assert await desk.relay(desk.ref, 1, 7, delay=3) == 7
+
+    simulate(scenario, seed=1)
+
+
+def test_reader_can_call_a_reentrant_method_while_a_move_waits_for_its_stream() -> None:
+    """L28."""
+
+    async def scenario(sim: Simulation) -> None:
+        async with desk_on_leaving_node(sim, "sharded") as (b, desk), b.stream(desk.count, 4, 1) as items:
+            assert [await desk.work(0, item) async for item in items] == [0, 1, 2, 3]
+
+    simulate(scenario, seed=1)
+
+
 # --- A node joins, and leaves again -----------------------------------------------------------------------------------
 
 
@@ -240,18 +275,20 @@ def test_moves_lose_and_repeat_no_short_call(kind: str, polls: str) -> None:
     simulate(scenario, seed=1)
 
 
-def test_moves_fail_no_short_stream_of_a_client() -> None:
+@pytest.mark.parametrize("reader", ["client", "owner"])
+def test_moves_fail_no_short_stream(reader: str) -> None:
     """L27 and L28."""
 
-    async def keep_reading(client: ClusterClient, desk: Desk) -> None:
+    async def keep_reading(caller: ClusterClient | ClusteredActorSystem, desk: Desk) -> None:
         for _ in range(10):
-            assert await read(client, desk.count, 3, 1) == [0, 1, 2]
+            assert await read(caller, desk.count, 3, 1) == [0, 1, 2]
 
     async def scenario(sim: Simulation) -> None:
         LOG.clear()
-        async with host(sim, "a"), host(sim, "b"), client_of(sim) as client, anyio.create_task_group() as group:
+        async with host(sim, "a") as a, host(sim, "b"), client_of(sim) as client, anyio.create_task_group() as group:
+            caller = client if reader == "client" else a
             for number in range(12):
-                group.start_soon(later, number / 4, keep_reading(client, desk_of(client, str(number))))
+                group.start_soon(later, number / 4, keep_reading(caller, desk_of(caller, str(number))))
             await anyio.sleep(4)
             async with host(sim, "c"):
                 await anyio.sleep(15)

@@ -320,3 +320,14 @@ async def status(system: ClusteredActorSystem) -> str:
     activity = (await system.inspector.entity("desks", "ann")).activity
     assert activity is not None
     return activity.status
+
+
+def test_calls_after_its_own_stop_reach_the_next_object_of_a_sharded_actor() -> None:
+    """L28: they arrive while the stop waits for a running call."""
+
+    async def scenario(sim: Simulation) -> None:
+        async with desk_at(sim, "sharded") as (_, desk):
+            assert await outcomes(desk.work(4, 1), desk.quit(), later(1, desk.ordinary(0, 2))) == [1, None, 2]
+            assert steps() == ["started", "ended", "closed", "opened", "started", "ended"]
+
+    simulate(scenario, seed=1)
