@@ -15,7 +15,7 @@ import casty_trio.tls
 import casty_trio.workflows
 from casty_trio._base.public_modules import publish_classes
 from casty_trio._client.client import ClusterClient
-from casty_trio._client.sync_client import SyncClient, SyncEntity
+from casty_trio._client.sync_client import SyncClient
 from casty_trio._durable.entities.context import EntityContext
 from casty_trio._durable.entities.entity import Entity
 from casty_trio._node.system import ClusteredActorSystem, create_persistence as create_persistence

@@ -182,7 +182,7 @@ class Outbox:
     ) -> Coroutine[Any, Any, None]:
         """Start many workflows if the transaction commits, with one statement. Await it. It raises the errors of `start`.
 
-        `ClusterClient.start_many` describes the items and their limits. If an item is wrong, nothing is inserted.
+        `ClusterClient.start_workflows` describes the items and their limits. If an item is wrong, nothing is inserted.
 
         Examples:
             >>> await outbox.start_many(session, Checkout, [(order.id, order) for order in orders])

@@ -121,7 +121,7 @@ def test_workflow_continues_after_the_wait_for_its_result_has_timed_out(client: 
 
 
 def test_many_workflows_are_started_listed_and_changed(client: SyncClient) -> None:
-    assert client.start_many(Greeting, ((f"many {n}", "hi") for n in range(3)), delay=3600) == [True] * 3
+    assert client.start_workflows(Greeting, ((f"many {n}", "hi") for n in range(3)), delay=3600) == [True] * 3
     found = client.find(prefix="many")
     assert next(found)[0] == "many 2"
     assert list(dict(client.find(prefix="many", after=found.cursor))) == ["many 1", "many 0"]

@@ -80,7 +80,7 @@ async def test_batch_whose_confirmation_is_lost_runs_once(
     await shop.start_node()
     sizes = watch_batches(shop, monkeypatch, loses_first_reply=True)
     async with shop.client(settings=settings) as client:
-        assert await client.start_many(cls, [("1", "a"), ("2", "b")]) == [True, True]
+        assert await client.start_workflows(cls, [("1", "a"), ("2", "b")]) == [True, True]
     assert (sorted(runs), sizes) == (["a", "b"], [2, 2])
 
 
@@ -88,7 +88,7 @@ async def test_batch_whose_confirmation_is_lost_runs_once(
 async def test_largest_batch_fits_into_a_request_to_a_node(shop: Shop) -> None:
     await shop.start_node()
     async with shop.client(settings=THROUGH_NODE) as client:
-        assert all(await client.start_many(Brief, [(str(n), "x" * 160) for n in range(10_000)], delay=3600))
+        assert all(await client.start_workflows(Brief, [(str(n), "x" * 160) for n in range(10_000)], delay=3600))
 
 
 @simulated
@@ -265,7 +265,7 @@ async def test_client_whose_role_may_not_change_runs_asks_a_node() -> None:
         async with ClusterClient(system_name="shop", store=PostgresStore(make_conninfo(database, user=role))) as client:
             assert await client.workflow(Import, "1").start("a")
             assert await client.workflow(Import, "1").result() == "a"
-            assert await client.start_many(Import, [("1", "a"), ("2", "b")], delay=3600) == [False, True]
+            assert await client.start_workflows(Import, [("1", "a"), ("2", "b")], delay=3600) == [False, True]
             assert (await client.find().cancel(), await client.find(status="cancelled").retry()) == (1, 1)
 
 

@@ -3,7 +3,8 @@
 from dataclasses import dataclass
 from typing import assert_type
 
-from casty_trio import Entity, SyncClient, SyncEntity, Workflow
+from casty_trio import Entity, SyncClient, Workflow
+from casty_trio.cluster import SyncEntity
 from casty_trio.workflows import SyncWorkflowHandle, WorkflowInfo
 
 

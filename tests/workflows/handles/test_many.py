@@ -84,8 +84,8 @@ async def ids(found: FoundWorkflows) -> list[str]:
 
 async def test_batch_keeps_its_order_and_the_options_of_its_items(node: TestSystem) -> None:
     """J13."""
-    assert await node.start_many(Mail, []) == []
-    await node.start_many(Mail, [("3", "a"), ("2", "b"), ("1", "c", {"priority": 2})], priority=1)
+    assert await node.start_workflows(Mail, []) == []
+    await node.start_workflows(Mail, [("3", "a"), ("2", "b"), ("1", "c", {"priority": 2})], priority=1)
     assert await delivered(node) == ["c", "a", "b"]
 
 
@@ -106,13 +106,13 @@ async def test_batch_keeps_its_order_and_the_options_of_its_items(node: TestSyst
 async def test_batch_with_a_wrong_item_names_it_and_stores_nothing(node: TestSystem, rest: list[Any], problem: str) -> None:
     """J13."""
     with pytest.raises(UsageError, match=f"at index {problem}"):
-        await node.start_many(Mail, [("1", "fine"), *rest])
+        await node.start_workflows(Mail, [("1", "fine"), *rest])
     assert await ids(node.find()) == []
 
 
 async def test_batch_refuses_one_unique_value_for_all_items(node: TestSystem) -> None:
     with pytest.raises(InvalidCallError, match="all items but the first"):
-        await node.start_many(Mail, [("1", "a"), ("2", "b")], unique="u")
+        await node.start_workflows(Mail, [("1", "a"), ("2", "b")], unique="u")
 
 
 async def test_burst_of_unique_starts_runs_once_and_leaves_no_other_id(node: TestSystem) -> None:
@@ -186,7 +186,7 @@ async def test_retried_parent_starts_its_named_child_anew(node: TestSystem) -> N
 
 async def test_search_has_all_types_with_the_newest_first_and_applies_each_filter(node: TestSystem) -> None:
     """J16."""
-    await node.start_many(Mail, [("17", "bounce", {"key": "acme"}), ("170", "a")])
+    await node.start_workflows(Mail, [("17", "bounce", {"key": "acme"}), ("170", "a")])
     await node.advance(5)
     middle = node.now()
     await node.advance(5)
@@ -213,7 +213,7 @@ async def test_search_continues_at_its_cursor_and_an_action_reaches_all_pages(
     """J16."""
     names = [f"{n:03}" for n in range(250)]
     await node.queues.pause(Mail)
-    await node.start_many(Mail, [(name, "") for name in names])
+    await node.start_workflows(Mail, [(name, "") for name in names])
     found = node.find(cls)
     first, _ = await anext(found)
     assert [first, *await ids(node.find(cls, after=found.cursor))] == (names if cls else names[::-1])
@@ -222,7 +222,7 @@ async def test_search_continues_at_its_cursor_and_an_action_reaches_all_pages(
 
 async def test_actions_change_only_matches_with_a_status_that_fits(node: TestSystem) -> None:
     """J16."""
-    await node.start_many(Mail, [(text, text) for text in ("bounce", "bug", "fine", "slow")], key="acme")
+    await node.start_workflows(Mail, [(text, text) for text in ("bounce", "bug", "fine", "slow")], key="acme")
     await node.settle()
     await node.workflow(Mail, "other").start("a", delay=DAY)
     assert await node.find(status="completed").cancel() == 0

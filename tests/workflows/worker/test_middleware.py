@@ -176,7 +176,7 @@ async def test_values_get_from_the_thread_of_the_caller_to_that_of_the_step(tmp_
             local.user = "ann"
             client.workflow(Blocking, "1").start()
             local.user = "cy"
-            client.start_many(Blocking, [("3", None)])
+            client.start_workflows(Blocking, [("3", None)])
             local.user = "bob"
             with database:
                 database.execute("BEGIN IMMEDIATE")
