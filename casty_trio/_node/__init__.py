@@ -1,4 +1,4 @@
-"""Puts the lower layers together as `ActorSystem` and `ClusteredActorSystem`.
+"""Puts the lower layers together as `ClusteredActorSystem`, a node of a cluster.
 
 Start with `system`, then `runtime.runtime`.
 """

@@ -6,7 +6,7 @@ It visits only the actors that have something in their mailbox, that await a han
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING
 
 from casty_trio._actors.metrics.meters import Durations, Meters, MethodMeter, TypeMeter
 from casty_trio._actors.metrics.outcomes import CALL_OUTCOMES
@@ -14,13 +14,11 @@ from casty_trio._actors.metrics.reports import (
     Histogram,
     MethodReport,
     NodeReport,
-    StoreReport,
     TypeReport,
 )
 
 if TYPE_CHECKING:
     from casty_trio._actors.runtime import ActorRuntime
-    from casty_trio._durable.engine.service import PersistenceService
 
 
 def report_system(runtime: ActorRuntime) -> NodeReport:
@@ -45,7 +43,7 @@ def report_system(runtime: ActorRuntime) -> NodeReport:
         dead_letters=runtime.dead_letter_count,
         cancelled_work=meters.cancelled_work,
         skipped_runs=report_skipped_runs(meters),
-        store=None if persistence is None else _report_store(cast("PersistenceService", persistence), now),
+        store=None if persistence is None else persistence.report(now),
         types=tuple(_report_type(meter, now, started.get(meter, now), has_calls=meters.is_on) for meter in types),
     )
 
@@ -86,30 +84,6 @@ def _report_method(name: str, meter: MethodMeter) -> MethodReport:
         waiting=histogram(meter.waiting),
         handling=histogram(meter.handling),
         committing=histogram(meter.committing),
-    )
-
-
-def _report_store(service: PersistenceService, now: float) -> StoreReport:
-    calls = service.calls
-    loading = service.loading_since
-    queues = [actor.changes for actor in service.committer.changed_actors if actor.changes]
-    return StoreReport(
-        name=type(calls.store).__name__,
-        available=not calls.problem,
-        last_error=calls.problem or calls.last_problem,
-        actors=service.actor_count,
-        unstored=service.unstored,
-        oldest_unstored=now - min((changes[0].made_at for changes in queues), default=now),
-        loading=len(loading),
-        oldest_loading=now - min(loading, default=now),
-        commits=histogram(service.committer.commits),
-        stored=service.committer.stored,
-        poison_messages=service.attempts.poison_messages,
-        set_aside=service.messages.set_aside,
-        retrying=service.messages.retrying,
-        deleted_events=service.events.retention.deleted,
-        delaying_projections=service.events.retention.delaying_projections,
-        outbox_lag=now - min(service.messages.outbox_emptied_at.values(), default=now),
     )
 
 

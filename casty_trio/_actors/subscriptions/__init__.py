@@ -1,4 +1,4 @@
-"""The event stream and the receptionist of one system.
+"""The event stream, the receptionist and the topics of one system.
 
 Start with `event_stream`.
 """

@@ -1,8 +1,8 @@
 """The operations that anyio lacks or does too slowly, once for Trio and once for asyncio.
 
-Only this package and `casty_trio.testing` import ``trio`` or ``asyncio``. All other code uses anyio and the names below.
-`interface` describes the operations. A system or client calls `running_loop` when its block is entered, and keeps the
-result.
+Only this package, the loop of workflows and `casty_trio.testing` import ``trio`` or ``asyncio``. All other code uses anyio
+and the names below. `interface` describes the operations. A system or client calls `running_loop` when its block is
+entered, and keeps the result.
 """
 
 from __future__ import annotations
