@@ -1,0 +1,39 @@
+"""The tests run in virtual time, and need no network."""
+
+import pytest
+import trio
+from trio.testing import MockClock
+
+from casty_trio import ActorSystem
+from examples.nurseries.model_server import MAX_BATCH, Model, UnknownWordError
+
+pytestmark = pytest.mark.trio
+
+
+async def complete(system: ActorSystem, model: Model, word: str, length: int) -> list[str]:
+    async with system.stream(model.generate, word, length) as tokens:
+        return [token async for token in tokens]
+
+
+async def test_concurrent_requests_share_their_passes(actor_system: ActorSystem, autojump_clock: MockClock) -> None:
+    model = await actor_system.start(Model)
+    async with trio.open_nursery() as nursery:
+        for _ in range(MAX_BATCH + 1):
+            nursery.start_soon(complete, actor_system, model, "one", 2)
+    assert await model.take_batch_sizes() == [MAX_BATCH, MAX_BATCH, 1, 1]
+
+
+async def test_work_ends_when_its_client_gives_up(actor_system: ActorSystem, autojump_clock: MockClock) -> None:
+    model = await actor_system.start(Model)
+    with trio.move_on_after(0.32):  # just before the third pass
+        await complete(actor_system, model, "one", 1000)
+    await trio.sleep(60)
+    assert await model.take_batch_sizes() == [1, 1]
+
+
+async def test_unknown_word_ends_only_its_request(actor_system: ActorSystem, autojump_clock: MockClock) -> None:
+    model = await actor_system.start(Model)
+    async with actor_system.stream(model.generate, "nine", 2) as tokens:
+        with pytest.raises(UnknownWordError):
+            await complete(actor_system, model, "zero", 1)
+        assert [token async for token in tokens] == ["ten", "one"]

@@ -1,0 +1,44 @@
+"""The cancel scope in the README ends a stream on another node."""
+
+from collections.abc import AsyncIterator
+from dataclasses import replace
+from pathlib import Path
+from textwrap import indent
+
+import trio
+
+from casty_trio import Actor, Behaviors, reentrant
+from casty_trio.testing import Simulation, simulate
+from tests.docs.blocks import blocks
+from tests.node.objects.test_other_processes import client_of
+from tests.node.test_planned_stop_on_both_loops import node
+
+SETUP = """
+from casty_trio import Behavior, Behaviors, Call
+
+def clock_of(name: str) -> Behavior[Call[Clock]]:
+    return Behaviors.of(Clock)
+
+async def use(client):
+"""
+
+
+def test_clock_ticks_three_times_and_is_cancelled() -> None:
+    [block] = [each for each in blocks(Path(__file__).parents[2] / "README.md") if "class Clock" in each.code]
+    definition, _, caller = block.code.partition("\n\n\n")
+    printed: list[str] = []
+    module = block.create_module("readme")
+    vars(module).update(Actor=Actor, reentrant=reentrant, AsyncIterator=AsyncIterator, trio=trio, print=printed.append)
+    replace(block, code=definition + SETUP + indent(caller, "    ")).run_in(module)
+
+    async def scenario(sim: Simulation) -> None:
+        async with node(sim, "a") as a:
+            a.spawn(Behaviors.sharded(module.clock_of), "clocks")
+            async with client_of(sim) as client:
+                await module.use(client)
+                await trio.sleep(0.1)
+                [method] = [method for each in a.report().types for method in each.methods]
+                assert method.calls["cancelled"] == 1
+
+    simulate(scenario, seed=1)
+    assert printed == ["tick"] * 3
