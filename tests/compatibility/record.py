@@ -7,6 +7,7 @@ Never change the recording of a published release. A new folder in ``recordings`
 - ``handshake.txt``: the handshake of two nodes with a secret;
 - ``frames.txt``: the samples in `frames`;
 - ``calls.txt``: the connection of a client that calls an entity;
+- ``methods.txt``: that of a client that calls an `Actor`, and reads a stream;
 - ``sqlite.sql`` and ``postgres.sql``: the store of a node that has run `fill`.
 """
 
@@ -17,6 +18,7 @@ import sqlite3
 import subprocess
 import tempfile
 import time
+from collections.abc import Awaitable, Callable
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from importlib.metadata import version
@@ -25,7 +27,7 @@ from pathlib import Path
 import anyio
 import pytest
 
-from casty_trio import ClusterClient, ClusteredActorSystem, Cron
+from casty_trio import Behaviors, ClusterClient, ClusteredActorSystem, Cron
 from casty_trio._base.env import RealEnv
 from casty_trio._stores.sqlite import store as sqlite_store
 from casty_trio._wire.transport.frames import HANDSHAKE_KINDS, RUNNING_KINDS, Frame, FrameReader, kind_name
@@ -43,8 +45,10 @@ from tests.compatibility.shop import (
     add,
     as_tenant,
     call_account,
+    call_till,
     ledger,
     send_invoice,
+    till,
     total,
 )
 from tests.stores.postgres import new_database, query, shared_server
@@ -63,7 +67,7 @@ def record_handshake() -> list[Line]:
     return lines
 
 
-async def record_calls() -> list[Line]:
+async def record_calls(use: Callable[[ClusterClient], Awaitable[None]] = call_account) -> list[Line]:
     """Return the frames between a client and a node. Each name has the receiver and the kind, such as "to node ENTITY"."""
     lines: list[Line] = []
     readers: dict[Session, FrameReader] = {}
@@ -80,9 +84,10 @@ async def record_calls() -> list[Line]:
         # A proof of a secret is valid for one connection, so it could not be replayed.
         async with ClusteredActorSystem("shop", "127.0.0.1", 0, "one", store=MemoryStore(), insecure=True) as system:
             system.serve(Account)
+            system.spawn(Behaviors.sharded(till), "tills")
             await system.entity(Account, "ann").read()  # so that the client finds the shard
             async with ClusterClient([system.self_node.address], "shop") as client:
-                await call_account(client)
+                await use(client)
     return lines
 
 
@@ -175,6 +180,7 @@ def main() -> None:
         "handshake.txt": as_text(record_handshake()),
         "frames.txt": as_text((name, sample.encode()) for name, sample in SAMPLES.items()),
         "calls.txt": as_text(anyio.run(record_calls, backend="trio")),
+        "methods.txt": as_text(anyio.run(record_calls, call_till, backend="trio")),
         "sqlite.sql": without_own_path(record_sqlite()),
         "postgres.sql": without_own_path(record_postgres()),
     }

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator
+from collections.abc import AsyncIterator, Generator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -12,11 +12,13 @@ from pathlib import Path
 import anyio
 
 from casty_trio import (
+    Actor,
     ActorContext,
     ActorRef,
     ApplicationError,
     Behavior,
     Behaviors,
+    Call,
     ClusterClient,
     ClusteredActorSystem,
     Entity,
@@ -25,6 +27,7 @@ from casty_trio import (
     current_workflow,
     job,
     message,
+    reentrant,
     step,
 )
 from casty_trio.workflows import StepAttempt
@@ -185,3 +188,25 @@ async def call_account(client: ClusterClient) -> None:
     except NotEnoughMoneyError:
         return
     raise AssertionError("the error has not arrived")
+
+
+class Till(Actor):
+    async def price(self, article: str, amount: int = 1) -> int:
+        return len(article) * amount
+
+    @reentrant
+    async def receipt(self, lines: int) -> AsyncIterator[str]:
+        for number in range(lines):
+            yield f"line {number}"
+
+
+def till(entity_id: str) -> Behavior[Call[Till]]:
+    return Behaviors.of(Till)
+
+
+async def call_till(client: ClusterClient) -> None:
+    """Call a method of an `Actor`, and read a stream."""
+    proxy = client.proxy(Till, client.entity_ref("tills", "one"))
+    assert await proxy.price("tea", amount=2) == 6
+    async with client.stream(proxy.receipt, 2) as lines:
+        assert [line async for line in lines] == ["line 0", "line 1"]

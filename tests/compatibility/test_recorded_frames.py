@@ -6,14 +6,14 @@ import anyio
 import pytest
 from anyio.streams.buffered import BufferedByteReceiveStream
 
-from casty_trio import ClusteredActorSystem
+from casty_trio import Behaviors, ClusteredActorSystem
 from casty_trio._wire.transport.frames import HANDSHAKE_KINDS, RUNNING_KINDS, FrameKind, FrameReader, kind_name
 from casty_trio._wire.transport.messages import unpack_entity
 from casty_trio._wire.transport.session import SessionState
 from casty_trio.stores import MemoryStore
 from tests.compatibility.frames import LIMITS, SAMPLES, Line, body_of, read_lines, two_nodes
 from tests.compatibility.record import record_calls
-from tests.compatibility.shop import RELEASES, Account
+from tests.compatibility.shop import RELEASES, Account, till
 
 each_release = pytest.mark.parametrize("release", RELEASES)
 
@@ -79,3 +79,18 @@ async def test_client_sends_the_recorded_calls(release: str) -> None:
         return [(each.entity_id, each.name, bytes(each.body).replace(each.ask.to_bytes(8), b"")) for each in frames]
 
     assert calls(await record_calls()) == calls(read_lines(release, "calls.txt"))
+
+
+@each_release
+async def test_node_gives_a_recorded_client_the_recorded_result_and_items_of_an_actor(release: str) -> None:
+    async with ClusteredActorSystem("shop", "127.0.0.1", 0, "one", store=MemoryStore(), insecure=True) as system:
+        system.spawn(Behaviors.sharded(till), "tills")
+        async with await anyio.connect_tcp(*system.self_node.address) as stream:
+            received = BufferedByteReceiveStream(stream)
+            for name, frame in read_lines(release, "methods.txt"):
+                if name.startswith("to node"):
+                    await stream.send(frame)
+                elif frame[4] in HANDSHAKE_KINDS:
+                    await next_frame(received, frame[4])
+                elif frame[4] in (FrameKind.ACTOR, FrameKind.REPLY):
+                    assert await next_frame(received, frame[4]) == frame
