@@ -148,7 +148,7 @@ def main() -> None:
     parser = argparse.ArgumentParser("python -m tests.tools.soak", description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--minutes", type=float, default=60)
     parser.add_argument("--deploy-minutes", type=float, default=10, help="the time between two deploys")
-    parser.add_argument("--rate", type=float, default=1, help="rounds per second; each has about six calls and jobs")
+    parser.add_argument("--rate", type=float, default=1, help="rounds per second; each has about ten calls and jobs")
     parser.add_argument("--folder", type=Path, default=Path(".nox/results/soak"), help="for the samples and the log")
     parser.add_argument("--judge", action="store_true", help="only judge the samples in the folder")
     options = parser.parse_args()
