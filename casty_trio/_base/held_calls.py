@@ -70,20 +70,24 @@ class HeldMethodCalls(msgspec.Struct, frozen=True):
 
     Attributes:
         includes_caller: returns whether the running code is a part of the method. Actors that it spawns are not, nor are
-            tasks that outlive it. The ``run`` of a workflow has such an object, too, and there this function raises.
+            tasks that outlive it.
+        is_workflow: whether the method is the ``run`` of a workflow. There, ``includes_caller`` raises for the program.
     """
 
     calls: list[HeldCall]
     includes_caller: Callable[[], bool]
+    is_workflow: bool = False
 
 
 method_calls: Final[ContextVar[HeldMethodCalls | None]] = ContextVar("casty_trio.method_calls", default=None)
 
 
-def refuse_in_workflow() -> None:
-    """Pause the calling workflow if its ``run`` is about to use an actor or a topic. `held_calls` does that, too."""
-    if (method := method_calls.get()) is not None:
-        method.includes_caller()
+def refuse_in_workflow() -> bool:
+    """Pause the calling workflow if its ``run`` is about to use an actor or a topic. `held_calls` does that, too.
+
+    Returns whether the caller is exempt code in a ``run``, such as a log handler.
+    """
+    return (method := method_calls.get()) is not None and method.is_workflow and method.includes_caller()
 
 
 @contextmanager

@@ -13,6 +13,7 @@ from collections.abc import Callable, Collection, Iterable
 from datetime import timedelta
 from functools import cache, partial
 from importlib import import_module
+from types import MethodType
 from typing import Annotated, Any, Final, NoReturn, cast, get_origin, get_type_hints
 
 from casty_trio._base.connection_strings import may_contain_password, safe_repr
@@ -33,8 +34,12 @@ def is_typed_dict(cls: Any) -> bool:
 
 
 def refuse(what: str, value: object, allowed: str) -> NoReturn:
-    """Raise a `SettingsError` with the message "<what> must be <allowed>, not <value>"."""
-    raise SettingsError(f"{what} must be {allowed}, not {safe_repr(value):.200}")
+    """Raise a `SettingsError` with the message "<what> must be <allowed>, not <value>".
+
+    Proxies and topics are easy to confuse. So for them and their methods, it adds the ``_casty_usage`` of their class.
+    """
+    usage = getattr(type(value.__self__ if type(value) is MethodType else value), "_casty_usage", "")
+    raise SettingsError(f"{what} must be {allowed}, not {safe_repr(value):.200}{usage and f': {usage}'}")
 
 
 def check_message(what: str, value: object) -> Any:

@@ -76,8 +76,13 @@ _options: Final[WeakKeyDictionary[type, EntityOptions]] = WeakKeyDictionary()
 """The options of each class. They are no attribute, so that all names but ``state`` and ``ctx`` belong to the program."""
 
 
+ENTITY_USAGE = "await the method of an entity, or pass it to self.ctx.tell in an entity. system.follow streams its events"
+
+
 class EntityBase(Generic[S]):
     """The base class of `Entity`, for annotations. ``S`` is the class of the state."""
+
+    _casty_usage = ENTITY_USAGE
 
 
 def set_options(cls: type, keywords: EntityKeywords) -> None:

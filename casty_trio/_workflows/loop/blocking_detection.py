@@ -31,6 +31,7 @@ EXEMPT: Final = ("importlib", "logging", "loguru", "structlog", "opentelemetry",
 WRAPPERS: Final = (
     *(f"sentry_sdk.{name}" for name in ("ai", "crons", "integrations", "traces", "tracing_utils", "utils")),
     *(f"opentelemetry.{name}" for name in ("instrumentation", "util")),
+    "loguru._logger",  # for `logger.catch`; another module calls the sinks
 )
 """The parts of those modules that wrap the code of the program, or its I/O."""
 

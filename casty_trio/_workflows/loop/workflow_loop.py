@@ -400,8 +400,8 @@ class WorkflowLoop(EventLoop):
         owner = handle.owner
         if self.thread != threading.get_ident():
             self.mistake = self.mistake or LoopMistake(
-                "code outside the workflow has woken run, which a replay could not repeat: do not share locks, events or "
-                "queues with other code, and use send() and self.ctx.receive"
+                "a thread or other code outside the workflow has woken run, which a replay could not repeat: do not share "
+                "locks, events or queues with other code, use send() and self.ctx.receive, and do I/O in a step"
             )
         if self.cancel_target is not None:
             handle.rank = (owner if isinstance(owner, WorkflowTask) else self.cancel_target).number
