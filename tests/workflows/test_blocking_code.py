@@ -96,6 +96,25 @@ def test_audit_hook_is_only_for_workflows_and_can_be_switched_off() -> None:
     assert output.splitlines() == ["job done", "done", "a hook", "done"]
 
 
+LATE_FINALIZER = """
+import os
+
+class Lock:
+    def __del__(self, remove=os.remove, path=sys.argv[1]):
+        remove(path)
+
+sys.lock = Lock()
+"""
+
+
+@pytest.mark.slow
+def test_audit_hook_lets_finalizers_run_at_the_exit_of_python(tmp_path: Path) -> None:
+    lock = tmp_path / "lock"
+    lock.touch()
+    subprocess.check_output([sys.executable, "-c", WITHOUT_HOOK + LATE_FINALIZER, lock], timeout=60)
+    assert not lock.exists()
+
+
 @pytest.mark.slow
 async def test_loop_without_await_pauses_only_its_workflow(
     tmp_path: Path, actor_failures: ActorFailures, monkeypatch: pytest.MonkeyPatch

@@ -300,6 +300,26 @@ async def test_adapter_calls_a_method_with_each_message_of_a_topic() -> None:
         assert await listener.add() == 42
 
 
+class Member(Counter):
+    async def join(self) -> None:
+        self.ctx.system.pubsub.subscribe("amounts", self.ctx.adapter(self.add))
+
+    async def leave(self) -> None:
+        self.ctx.system.pubsub.unsubscribe("amounts", self.ctx.adapter(self.add))
+
+
+@pytest.mark.parametrize(("then", "expected"), [("join", 1), ("leave", 0)])
+async def test_method_has_one_adapter_for_each_object(then: str, expected: int) -> None:
+    async with ActorSystem() as system:
+        ann = await system.start(Member)
+        bob = await system.start(Member)
+        await ann.join()
+        await bob.join()
+        await getattr(ann, then)()
+        system.pubsub.publish("amounts", 1)
+        assert (await ann.add(0), await bob.add(0)) == (expected, 1)
+
+
 async def test_watcher_of_a_proxy_gets_on_terminated() -> None:
     class Watcher(Counter):
         async def on_start(self) -> None:

@@ -12,7 +12,7 @@ import anyio
 import pydantic
 import pytest
 
-from casty_trio import Behaviors, ClusteredActorSystem, Entity
+from casty_trio import Behaviors, ClusteredActorSystem, Entity, Terminated
 from casty_trio.errors import ActorFailedError, InvalidCallError, SettingsError, UnknownActorError, UsageError
 from casty_trio.testing import TestSystem
 from tests.durable.engine.accounts import account_entity
@@ -92,7 +92,17 @@ class Hiding(Entity[Page]):
     async def state(self) -> None: ...  # type: ignore[override] # the mistake
 
 
+class Starting(Entity[Page]):
+    async def on_start(self) -> None: ...
+
+
+class Watching(Entity[Page]):
+    async def on_terminated(self, signal: Terminated) -> None: ...
+
+
 WRONG_CLASSES: dict[Any, str] = {
+    Starting: r"Starting\.on_start would never run.*@resource",
+    Watching: r"Watching\.on_terminated would never run",
     NotAsync: r"NotAsync\.size is public.*add 'async', or start its name with an underscore",
     Generator: r"Generator\.lines .* returns its result",
     NoParameterType: r"NoParameterType\.write needs an annotation for the parameter 'line'",

@@ -11,7 +11,7 @@ import pytest
 
 from casty_trio import Entity, Passivation, resource
 from casty_trio.errors import ActorFailedError, UsageError
-from casty_trio.testing import TestSystem
+from casty_trio.testing import ActorFailures, TestSystem
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]
 
@@ -44,6 +44,8 @@ class Agent(Entity[int], passivation=Passivation(12), timeout=10):
             self.server.log.append("opened")
             yield f"session of {self.ctx.id}"
             await anyio.sleep(3600 if problem == "slow end" else 0.1)
+            if problem == "failed end":
+                raise ConnectionError("no goodbye")
             self.server.log.append("closed")
             tasks.cancel_scope.cancel()
 
@@ -174,6 +176,16 @@ async def test_clean_up_of_a_resource_has_a_deadline(server: Server, caplog: pyt
             system.serve(Agent, server)
             await system.entity(Agent, "a").chat()
     assert "resources took more than 5 s to close" in caplog.text
+
+
+async def test_resource_that_fails_while_it_closes_is_a_failure_but_loses_no_state(
+    agent: Agent, server: Server, actor_failures: ActorFailures
+) -> None:
+    actor_failures.allow(ConnectionError)
+    server.problems = ["failed end"]
+    await agent.count()
+    await anyio.sleep(20)
+    assert (len(actor_failures.seen), await agent.count()) == (1, 2)
 
 
 async def test_task_of_a_resource_calls_its_own_entity(agent: Agent, server: Server) -> None:

@@ -218,6 +218,64 @@ def test_tell_of_a_private_method_survives_the_move_of_its_shard() -> None:
     assert STEPS.count("shipped") == STEPS.count("placed") == 180
 
 
+class Shipper(Actor):
+    async def ship_all(self, count: int) -> None: ...
+
+
+class SlowShipper(Shipper):
+    async def ship_all(self, count: int) -> None:
+        for number in range(count):
+            self.ctx.tell(self._ship, number)
+
+    async def _ship(self, number: int) -> None:
+        await anyio.sleep(1)
+        STEPS.append(str(number))
+
+    async def attach(self, connection: socket.socket) -> None:
+        """Cannot be sent, which must not keep the base class from being used."""
+
+
+def shipper(entity_id: str) -> Behavior[Call[Shipper]]:
+    return Behaviors.of(SlowShipper)
+
+
+def test_queued_calls_of_a_subclass_move_if_the_factory_names_the_base_class() -> None:
+    """S2."""
+    STEPS.clear()
+
+    async def stay(sim: Simulation) -> None:
+        async with node(sim, "b") as b:
+            b.spawn(Behaviors.sharded(shipper, num_shards=1), "shippers")
+            await anyio.sleep(20)
+
+    async def scenario(sim: Simulation) -> None:
+        async with anyio.create_task_group() as group, node(sim, "a") as a:
+            a.spawn(Behaviors.sharded(shipper, num_shards=1), "shippers")
+            proxy = a.proxy(Shipper, a.entity_ref("shippers", "ann"))
+            await proxy.ship_all(0)
+            group.start_soon(stay, sim)
+            await a.wait_for(2)
+            await proxy.ship_all(10)
+
+    simulate(scenario, seed=1)
+    assert list("0123456789") == STEPS
+
+
+@pytest.mark.parametrize("annotation", [Behavior[Call], Behavior[Call[Any]]])  # type: ignore[type-arg] # the mistake
+def test_factory_whose_call_names_no_class_is_refused(annotation: object) -> None:
+    def factory(entity_id: str) -> Any:
+        return Behaviors.of(Counter)
+
+    factory.__annotations__["return"] = annotation
+
+    async def scenario(sim: Simulation) -> None:
+        async with node(sim, "a") as a:
+            with pytest.raises(UnsupportedTypeError, match="does not tell which messages it handles"):
+                a.spawn(Behaviors.sharded(factory), "counters")
+
+    simulate(scenario, seed=1)
+
+
 def forged(method: str, name: str) -> Any:
     """The call of a method, with a wire name that the attacker has chosen."""
     members = {method: getattr(Order, method)}
@@ -275,7 +333,7 @@ def test_client_cannot_call_a_private_method_or_a_hook(forgery: str, route: str)
 TWO_VERSIONS = """
 import subprocess, sys
 import anyio
-from casty_trio import Actor, Behaviors, ClusterClient, ClusteredActorSystem
+from casty_trio import Actor, Behaviors, ClusterClient, ClusteredActorSystem, reentrant
 from casty_trio.errors import RequestRefusedError
 
 if sys.argv[1] == "old":
@@ -283,6 +341,7 @@ if sys.argv[1] == "old":
         async def delete(self, name: str) -> str:
             return f"deleted {name}"
 
+        @reentrant
         async def count(self) -> int:
             return 1
 
@@ -299,6 +358,7 @@ else:
         async def count(self) -> int: ...
 
     class Files(Countable):
+        @reentrant
         async def delete(self, name: str, dry_run: bool = False) -> str: ...
         async def move(self, source: str, target: str) -> str: ...
         async def copy(self) -> None: ...
@@ -319,7 +379,7 @@ anyio.run(main)
 
 @pytest.mark.slow
 def test_two_versions_of_a_class_work_together_or_refuse_the_call(tmp_path: Path) -> None:
-    """L26: a method has moved to a base class, got a parameter, lost one, or is new."""
+    """L26: a method has moved to a base class, got or lost a parameter or `reentrant`, or is new."""
     program = tmp_path / "files.py"
     program.write_text(TWO_VERSIONS)
     done = subprocess.run([sys.executable, program, "new"], capture_output=True, text=True, timeout=60, check=True)

@@ -12,7 +12,7 @@ from casty_trio import ActorSystem, ApplicationError, Behaviors, ClusterClient, 
 from casty_trio._node.monitoring.problem_detection import find_problems
 from casty_trio.errors import ActorFailedError, ActorStoppedError, AskError, AskTimeoutError
 from casty_trio.settings import Settings
-from casty_trio.testing import Simulation, simulate
+from casty_trio.testing import ActorFailures, Simulation, simulate
 from tests.actors.objects.desks import (
     LOG,
     Caller,
@@ -233,6 +233,18 @@ def test_idle_local_consumer_of_a_sharded_actor_does_not_delay_the_last_node(how
         assert anyio.current_time() - start < 2
 
     simulate(scenario, seed=1)
+
+
+@pytest.mark.parametrize("place", HOSTED)
+@pytest.mark.parametrize("how", ["call", "stream"])
+def test_idle_local_consumer_does_not_fail_at_the_exit_of_the_last_node(how: str, place: str) -> None:
+    async def scenario(sim: Simulation) -> None:
+        async with desk_at(sim, place) as (caller, desk):
+            await caller.start(Consumer, desk, how)
+            await anyio.sleep(1)
+
+    with ActorFailures():
+        simulate(scenario, seed=1)
 
 
 @pytest.mark.parametrize("how", ["call", "stream"])

@@ -1,0 +1,114 @@
+"""The events around the end of an actor that count as failures, and their lines in the log."""
+
+import logging
+from collections.abc import AsyncIterator
+
+import anyio
+import pytest
+
+from casty_trio import Actor, ActorContext, ActorSystem, Behaviors, MailboxReceiveChannel, resource
+from casty_trio.errors import ActorStoppedError
+from casty_trio.testing import ActorFailures, UnexpectedFailureError
+from tests.actors.objects.classes import Counter
+from tests.actors.objects.desks import RESTART, Consumer, Desk
+
+pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]
+
+
+@pytest.mark.parametrize("ending", ["block", "stop"])
+@pytest.mark.parametrize("how", ["call", "stream"])
+async def test_children_that_wait_for_their_stopping_parent_do_not_fail(how: str, ending: str) -> None:
+    class Boss(Desk):
+        async def hire(self) -> None:
+            for _ in range(10):  # Trio runs their tasks in a random order
+                await self.ctx.start(Consumer, self.ctx.proxy(Desk, self.ref), how)
+
+    with ActorFailures():
+        async with ActorSystem() as system:
+            boss = await system.start(Boss)
+            await boss.hire()
+            await anyio.sleep(1)
+            if ending == "stop":
+                await system.stop(boss)
+
+
+async def test_running_actor_fails_if_its_task_waits_for_an_actor_that_stops(actor_failures: ActorFailures) -> None:
+    actor_failures.allow(ActorStoppedError)
+    async with ActorSystem() as system:
+        desk = await system.start(Desk)
+        consumer = await system.start(Consumer, desk, "call")
+        await system.stop(desk)
+        await anyio.sleep(1)
+    assert [each.ref for each in actor_failures.seen] == [consumer.ref]
+
+
+async def test_resource_that_fails_while_it_closes_fails_a_test() -> None:
+    class Writer(Actor):
+        @resource
+        async def file(self) -> AsyncIterator[None]:
+            yield
+            raise OSError("the disk is full")
+
+    with pytest.raises(UnexpectedFailureError, match="the disk is full"), ActorFailures():
+        async with ActorSystem() as system:
+            await system.start(Writer)
+
+
+@pytest.mark.parametrize(("has_strategy", "expected"), [(False, ["a"]), (True, ["a", "b"])])
+async def test_task_behaviour_that_watches_a_wrong_ref_restarts_only_with_a_strategy(
+    has_strategy: bool, expected: list[str]
+) -> None:
+    received: list[str] = []
+
+    async def watch(ctx: ActorContext[str], mailbox: MailboxReceiveChannel[str]) -> None:
+        async for message in mailbox:
+            received.append(message)
+            ctx.watch(ctx.self)
+
+    async with ActorSystem() as system:
+        task = Behaviors.task(watch)
+        ref = system.spawn(Behaviors.supervise(task, RESTART) if has_strategy else task)
+        ref.tell("a")
+        ref.tell("b")
+    assert received == expected
+
+
+def drop_warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
+    return [text for _, level, text in caplog.record_tuples if level >= logging.WARNING and "has dropped" in text]
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_warning_counts_the_messages_that_a_failure_drops(restarts: bool, caplog: pytest.LogCaptureFixture) -> None:
+    async with ActorSystem() as system:
+        counter = await system.start(Counter, name="counter", strategy=RESTART if restarts else None)
+        system.tell(counter.crash)
+        for _ in range(3):
+            system.tell(counter.add)
+    expected = "casty: /counter has dropped 3 waiting messages, because a failure has stopped it"
+    assert drop_warnings(caplog) == ([] if restarts else [expected])
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_warning_counts_the_messages_of_the_child_of_a_failed_actor(
+    restarts: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    class Parent(Actor):
+        async def delegate(self) -> None:
+            child = await self.ctx.start(Counter, name="child")
+            for _ in range(3):
+                self.ctx.tell(child.add, delay=2)
+            await anyio.sleep(1)
+            raise KeyError
+
+    async with ActorSystem() as system:
+        system.tell((await system.start(Parent, strategy=RESTART if restarts else None)).delegate)
+        await anyio.sleep(10)
+    [warning] = drop_warnings(caplog)
+    assert "/child has dropped 2 waiting messages" in warning
+
+
+async def test_generated_name_contains_the_class(caplog: pytest.LogCaptureFixture) -> None:
+    async with ActorSystem() as system:
+        system.tell((await system.start(Counter, strategy=RESTART)).crash)
+        assert system.spawn(Behaviors.supervise(Behaviors.of(Desk), RESTART)).path == "/$Desk-2"
+    assert "/$Counter-1 failed" in caplog.text
