@@ -4,6 +4,7 @@ import inspect
 import logging
 from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
+from types import FunctionType
 from typing import Any
 
 import pytest
@@ -43,6 +44,7 @@ async def test_use_of_an_actor_or_a_topic_pauses_before_it_has_an_effect(office:
     node.pubsub.put(ref)
     sharded: Any = await unstarted_counter(node)
     desk = await node.start(Desk)
+    visits = node.data.counter("visits")
     uses: dict[str, Callable[[], object]] = {
         "tell": lambda: ref.tell(1),
         "send": lambda: ref.send(1),
@@ -61,6 +63,7 @@ async def test_use_of_an_actor_or_a_topic_pauses_before_it_has_an_effect(office:
         "spawn": lambda: node.spawn(recorder, "new"),
         "sharded spawn": lambda: node.spawn(Behaviors.sharded(counter), "new"),
         "start": lambda: node.start(Counter, name="new"),
+        "shared data": lambda: visits.add(1),
         "stop": lambda: node.stop(ref),
     }
 
@@ -115,3 +118,14 @@ async def test_refused_tell_of_a_log_handler_is_only_a_warning(office: Office, c
 
     await office.run(logging_to(flood))
     assert "a message of a log handler was not sent" in caplog.text
+
+
+async def test_own_module_is_no_log_handler_because_of_its_name(office: Office) -> None:
+    lines = await office.node.start(Counter)
+    call_through = FunctionType((lambda function: function()).__code__, {"__name__": "logging_utils"})
+
+    async def script(job: Job) -> None:
+        call_through(lambda: office.node.tell(lines.add))
+
+    await office.start(script)
+    assert "run uses an actor" in (await office.job.info()).reason

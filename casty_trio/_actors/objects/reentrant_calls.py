@@ -146,6 +146,11 @@ class ReentrantCalls:
                     return
                 try:
                     result = await self._call_method(call, task.ask)
+                except anyio.get_cancelled_exc_class():
+                    if not (task.is_stream and task.ask is not None and task.ask.closed):
+                        raise
+                    meter.outcome = "cancelled"  # a reader may leave early, so the span gets no error
+                    return
                 finally:
                     self._cell.extras.asks.unlink(task.ask)  # the reply ends the ask, which would cancel this task
                 self._reply(call, result)

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 
 from casty_trio._actors.actor_task import running_task
 from casty_trio._actors.asks.ask import AskSlot
+from casty_trio._actors.asks.deadlock_detection import refuse_circular_read
 from casty_trio._actors.refs import AskableRef, ReplySlot
 from casty_trio._base.event_loop import Parking
 from casty_trio._base.held_calls import leaving_methods_immediately
@@ -74,6 +75,8 @@ class StreamAsk(AskSlot):
         """Wait for an item or the end. Only meanwhile can the reading task be a part of a circle."""
         assert self._parking is not None  # the ask is open
         self.asker = running_task()
+        if self.asker is not None:
+            refuse_circular_read(self)
         asks = {} if self.asker is None else self.asker.asks
         asks[id(self)] = self
         try:
@@ -161,7 +164,7 @@ class StreamReader(AbstractAsyncContextManager["StreamReader", None], AsyncItera
             self._ref.deliver(self._ref._traced(call), ask)  # pyright: ignore[reportPrivateUsage] # as `send` does
         if not ask.closed:
             ask.keep_open(self._parking)
-            runtime.asks.add(ask)  # so that the end of the system fails it
+            runtime.add_open_ask(ask)
         self._refusal = ""
         # A web framework drops the generator around this block at a disconnect, and Python may close that much later.
         self._stop_watching = runtime.loop.watch_abandonment(lambda: self._close("has ended with the task that opened it"))

@@ -25,13 +25,22 @@ EVENTS: Final = {
     **dict.fromkeys(("_thread.start_new_thread", "_thread.start_joinable_thread"), "a thread"),
 }
 
-EXEMPT: Final = ("importlib", "logging", "loguru", "structlog", "opentelemetry", "sentry_sdk", "pydevd", "pdb", "bdb")
-"""Modules that may do I/O inside a workflow's ``run``, because that I/O cannot change a replay."""
+EXEMPT: Final = (
+    "importlib",
+    "logging.",
+    "loguru._handler",
+    "structlog.",
+    "opentelemetry",
+    "sentry_sdk",
+    "pydevd",
+    "pdb",
+    "bdb",
+)
+"""Prefixes of the modules that may do I/O inside a workflow's ``run``, because that I/O cannot change a replay."""
 
 WRAPPERS: Final = (
     *(f"sentry_sdk.{name}" for name in ("ai", "crons", "integrations", "traces", "tracing_utils", "utils")),
     *(f"opentelemetry.{name}" for name in ("instrumentation", "util")),
-    "loguru._logger",  # for `logger.catch`; another module calls the sinks
 )
 """The parts of those modules that wrap the code of the program, or its I/O."""
 
@@ -78,7 +87,7 @@ def _frames_on_loop(frame: FrameType | None) -> Iterator[FrameType]:
 
 def is_exempt(frame: FrameType | None) -> bool:
     """Whether one of the modules in `EXEMPT` has called the code of this frame."""
-    names = (str(each.f_globals.get("__name__")).lstrip("_") for each in _frames_on_loop(frame))
+    names = (str(each.f_globals.get("__name__")).lstrip("_") + "." for each in _frames_on_loop(frame))
     return any(name.startswith(EXEMPT) and not name.startswith(WRAPPERS) for name in names)
 
 
@@ -86,7 +95,9 @@ def refuse_messages() -> bool:
     """Pause a ``run`` that uses an actor or a topic. Returns whether the caller is exempt code, such as a log handler."""
     loop = running_workflow_loop()
     if loop is not None and not is_exempt(sys._getframe(1)):  # pyright: ignore[reportPrivateUsage] # it is documented
-        loop.refuse("run uses an actor or a topic, which each replay would repeat: do that in a step, or call an entity")
+        loop.refuse(
+            "run uses an actor or a topic, or changes shared data, which each replay would repeat: do that in a step"
+        )
     return loop is not None
 
 

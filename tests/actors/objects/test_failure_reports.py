@@ -112,3 +112,27 @@ async def test_generated_name_contains_the_class(caplog: pytest.LogCaptureFixtur
         system.tell((await system.start(Counter, strategy=RESTART)).crash)
         assert system.spawn(Behaviors.supervise(Behaviors.of(Desk), RESTART)).path == "/$Desk-2"
     assert "/$Counter-1 failed" in caplog.text
+
+
+async def test_task_that_calls_a_stopped_actor_fails_while_its_own_still_drains(caplog: pytest.LogCaptureFixture) -> None:
+    async with ActorSystem() as system:
+        source = await system.start(Desk)
+        consumer = await system.start(Consumer, source, "call", name="consumer")
+        system.tell(source.quit)
+        await anyio.sleep(3)
+        system.tell(consumer.work, 4)
+    assert "/consumer failed, and stops" in caplog.text
+
+
+async def test_resource_that_loses_its_callee_at_the_end_is_only_logged(caplog: pytest.LogCaptureFixture) -> None:
+    class Writer(Actor):
+        @resource
+        async def buffer(self) -> AsyncIterator[None]:
+            yield
+            await counter.add()
+
+    with ActorFailures():
+        async with ActorSystem() as system:
+            counter = await system.start(Counter)
+            await system.start(Writer)
+    assert "a resource has failed while it closed" in caplog.text

@@ -9,7 +9,14 @@ import anyio
 import pytest
 
 from casty_trio import Actor, ActorRef, ActorSystem, ApplicationError, Behaviors, Call, reentrant, resource
-from casty_trio.errors import ActorFailedError, ActorStoppedError, AskTimeoutError, ReplyNotSentError, UsageError
+from casty_trio.errors import (
+    ActorFailedError,
+    ActorStoppedError,
+    AskTimeoutError,
+    CircularAskError,
+    ReplyNotSentError,
+    UsageError,
+)
 from tests.actors.objects.desks import Desk, about, later, logged, open_desk, outcomes, read, steps
 from tests.helpers.event_loops import only_on_asyncio, only_on_trio
 
@@ -269,3 +276,21 @@ async def test_open_stream_is_no_wait_of_its_actor_while_nobody_reads() -> None:
         follower = await system.start(Follower)
         await follower.ordinary(2)
         assert await follower.first() == 7
+
+
+async def test_read_that_closes_a_circle_raises() -> None:
+    """L25: the generator already waits for the ordinary method that reads it."""
+
+    class Partner(Desk):
+        @reentrant
+        async def call_back(self, desk: ActorRef[Call[Desk]]) -> AsyncIterator[int]:
+            yield await self.ctx.proxy(Desk, desk).work()
+
+        async def read_late(self) -> None:
+            async with self.ctx.stream(source.call_back, self.ref) as items:
+                with pytest.raises(CircularAskError, match="@reentrant"):
+                    await later(1, anext(items))
+
+    async with ActorSystem() as system:
+        source = await system.start(Partner)
+        await (await system.start(Partner)).read_late()

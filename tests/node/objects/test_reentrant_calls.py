@@ -343,3 +343,16 @@ def test_calls_after_its_own_stop_reach_the_next_object_of_a_sharded_actor() -> 
             assert steps() == ["started", "ended", "closed", "opened", "started", "ended"]
 
     simulate(scenario, seed=1)
+
+
+def test_stream_that_its_reader_leaves_has_no_error_in_its_span() -> None:
+    async def scenario(sim: Simulation) -> None:
+        traces = Traces()
+        async with ActorSystem(settings=Settings(traces=traces.settings), env=sim.env("a")) as system:
+            desk = await system.start(Desk)
+            with traces.span("request"):
+                async with system.stream(desk.count, 9) as items:
+                    await anext(items)
+        assert [span.status.is_ok for span in traces.spans if span.name.startswith("process")] == [True]
+
+    simulate(scenario, seed=1)
