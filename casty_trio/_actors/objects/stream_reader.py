@@ -161,7 +161,11 @@ class StreamReader(AbstractAsyncContextManager["StreamReader", None], AsyncItera
             raise UsageError(f"this stream of {self._title} was entered before: call stream again")
         with leaving_methods_immediately():
             call = new_call(ask, ReaderRef(runtime, ask.number))
-            self._ref.deliver(self._ref._traced(call), ask)  # pyright: ignore[reportPrivateUsage] # as `send` does
+            try:
+                self._ref.deliver(self._ref._traced(call), ask)  # pyright: ignore[reportPrivateUsage] # as `send` does
+            except BaseException:
+                ask.abandon()  # a connection may have registered it
+                raise
         if not ask.closed:
             ask.keep_open(self._parking)
             runtime.add_open_ask(ask)
