@@ -45,6 +45,7 @@ REMOTE = Counts(PEER_REMOTE_ASKS, PEER_REMOTE_CALLS, PEER_REMOTE_TELLS)
 
 class Counter(xoscar.Actor):  # type: ignore[misc] # the base class is Any
     def __init__(self) -> None:
+        super().__init__()
         self.total = 0
 
     def add(self, amount: int) -> None:
