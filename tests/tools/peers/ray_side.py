@@ -176,7 +176,8 @@ def test_limit_of_concurrent_calls() -> None:
 def test_cancel_a_call() -> None:
     worker = Worker.remote()
     call = worker.work.remote()
-    assert ray.get(worker.read_log.remote()) == ["start"]
+    while not ray.get(worker.read_log.remote()):  # the calls of an async actor start in any order
+        pass
     ray.cancel(call)
     assert ray.get(worker.work.remote()) == ["start", "start", "end"]
 
