@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from itertools import chain, count, repeat
 
 import pytest
-from hypothesis import given, note, settings, strategies as st
+from hypothesis import example, given, note, settings, strategies as st
 from msgspec.msgpack import decode
 
 from casty_trio._workflows.replay.execution import ENDED
@@ -239,6 +239,7 @@ def run_with_cancellations(program: Block, happenings: Sequence[Input]) -> None:
 @pytest.mark.extended
 @many
 @given(nests() | sagas("fail") | programs(), outcomes)
+@example(labelled((node("recover", [STEP], [STEP]),), count(1)), [Input(action="error")])
 def test_only_clean_up_starts_after_a_cancellation_or_a_timeout(program: Block, happenings: list[Input]) -> None:
     """F6."""
     for variant in with_cancel_at_each_point(program, happenings):
