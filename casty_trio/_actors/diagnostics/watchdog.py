@@ -195,6 +195,7 @@ def waiting_place(task: ActorTask) -> str:
     """Describe where a task waits, such as ``at db.py:7, called from cart.py:12``, or return `WAITS_FOR_STORE`."""
     lines: list[str] = []
     is_in_store = False
+    module = ""
     for frame, line in task.loop.waiting_frames(task.native):
         module = module_of(frame)
         if module == "casty_trio._durable.engine.store_calls" and not lines:  # the next frames belong to the database driver
@@ -203,9 +204,9 @@ def waiting_place(task: ActorTask) -> str:
             lines[1:] = [f"{basename(frame.f_code.co_filename)}:{line}"]
         elif module.startswith(("casty_trio._durable.engine.", "casty_trio._stores.")):
             is_in_store = True
-        elif module.startswith(
-            "casty_trio._durable.entities."
-        ):  # the durable actor waits for a method, and not for a commit
+        elif module.startswith("casty_trio._durable.entities."):  # it waits for a method, and not for a commit
             is_in_store = False
+    if module == "casty_trio._actors.objects.stream_sender":  # on asyncio, the frames end before an async generator
+        return "in its generator"
     otherwise = WAITS_FOR_STORE if is_in_store else "at a line of casty_trio"
     return f"at {', called from '.join(reversed(lines))}" if lines else otherwise

@@ -384,3 +384,14 @@ async def test_circle_through_a_limit_ends_at_the_timeout() -> None:
 
     async with ActorSystem() as system:
         assert await outcomes((await system.start(Recursive)).again()) == [AskTimeoutError]
+
+
+async def test_warning_about_a_growing_mailbox_names_the_limit(caplog: pytest.LogCaptureFixture) -> None:
+    async with open_desk() as (system, desk):
+        for _ in range(2000):
+            system.tell(desk.limited, 600)
+        await anyio.sleep(1)
+        for _ in range(100):
+            system.tell(desk.limited, 600)
+        await anyio.sleep(60)
+        assert "/desk does not keep up with its mailbox (at the limit= of limited): 2098 messages wait" in caplog.text

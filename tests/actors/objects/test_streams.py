@@ -1,6 +1,7 @@
 """L27: streams in one process: their items and errors, the block of the reader, and mistakes."""
 
 import asyncio
+import re
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import AsyncExitStack, aclosing
 from typing import Any
@@ -294,3 +295,11 @@ async def test_read_that_closes_a_circle_raises() -> None:
     async with ActorSystem() as system:
         source = await system.start(Partner)
         await (await system.start(Partner)).read_late()
+
+
+async def test_slow_shutdown_points_to_the_generator_that_it_waits_for(caplog: pytest.LogCaptureFixture) -> None:
+    """asyncio cannot see the line, because Python does not say which generator a task awaits."""
+    async with anyio.create_task_group() as readers, open_desk() as (system, desk):
+        readers.start_soon(outcomes, read(system, desk.listen))
+        await anyio.sleep(1)
+    assert re.search(r"\(Desk\.listen\) (at desks\.py|in its generator)", caplog.text)
