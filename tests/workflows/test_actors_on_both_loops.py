@@ -120,9 +120,10 @@ async def test_refused_tell_of_a_log_handler_is_only_a_warning(office: Office, c
     assert "a message of a log handler was not sent" in caplog.text
 
 
-async def test_own_module_is_no_log_handler_because_of_its_name(office: Office) -> None:
+@pytest.mark.parametrize("module", ["logging_utils", "pdb_tools", "bdb_client"])
+async def test_own_module_is_not_exempt_because_of_its_name(office: Office, module: str) -> None:
     lines = await office.node.start(Counter)
-    call_through = FunctionType((lambda function: function()).__code__, {"__name__": "logging_utils"})
+    call_through = FunctionType((lambda function: function()).__code__, {"__name__": module})
 
     async def script(job: Job) -> None:
         call_through(lambda: office.node.tell(lines.add))

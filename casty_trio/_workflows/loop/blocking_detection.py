@@ -33,8 +33,8 @@ EXEMPT: Final = (
     "opentelemetry",
     "sentry_sdk",
     "pydevd",
-    "pdb",
-    "bdb",
+    "pdb.",
+    "bdb.",
 )
 """Prefixes of the modules that may do I/O inside a workflow's ``run``, because that I/O cannot change a replay."""
 
