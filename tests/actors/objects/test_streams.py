@@ -289,12 +289,26 @@ async def test_read_that_closes_a_circle_raises() -> None:
 
         async def read_late(self) -> None:
             async with self.ctx.stream(source.call_back, self.ref) as items:
-                with pytest.raises(CircularAskError, match="@reentrant"):
+                with pytest.raises(CircularAskError, match=r"-2 -> \S+-1 \(Partner.call_back\) -> \S+-2: .*@reentrant"):
                     await later(1, anext(items))
 
     async with ActorSystem() as system:
         source = await system.start(Partner)
         await (await system.start(Partner)).read_late()
+
+
+async def test_read_of_a_queued_stream_that_closes_a_circle_raises() -> None:
+    """L25: the stream waits behind an ordinary method, which already waits for the reader."""
+
+    class Partner(Desk):
+        async def read_late(self) -> None:
+            self.ctx.tell(source.read_from, self.ref)
+            async with self.ctx.stream(source.count, 1) as items:
+                with pytest.raises(CircularAskError, match="/reader -> /desk -> /reader"):
+                    await later(1, anext(items))
+
+    async with open_desk() as (system, source):
+        await (await system.start(Partner, name="reader")).read_late()
 
 
 async def test_slow_shutdown_points_to_the_generator_that_it_waits_for(caplog: pytest.LogCaptureFixture) -> None:
