@@ -9,7 +9,7 @@ from anyio.abc import TaskStatus
 
 from casty_trio import ActorRef, Behavior, Behaviors, Call, ClusterClient, ClusteredActorSystem
 from casty_trio.testing import Simulation
-from tests.actors.objects.desks import LOG, RESTART, Caller, Desk
+from tests.actors.objects.desks import LOG, RESTART, Caller, Consumer, Desk
 from tests.node.objects.test_other_processes import client_of
 from tests.node.test_planned_stop_on_both_loops import node
 
@@ -57,12 +57,19 @@ async def desk_at(sim: Simulation, place: str, **options: Any) -> AsyncIterator[
 
 
 @asynccontextmanager
-async def desk_on_leaving_node(sim: Simulation, place: str) -> AsyncIterator[tuple[ClusteredActorSystem, Desk]]:
-    """The node ``b``, and its proxy of a desk on the node ``a``, which starts to leave after a second."""
+async def desk_on_leaving_node(
+    sim: Simulation, place: str, consumer: str = ""
+) -> AsyncIterator[tuple[ClusteredActorSystem, Desk]]:
+    """The node ``b``, and its proxy of a desk on the node ``a``, which starts to leave after a second.
+
+    If ``consumer`` is "call" or "stream", an actor on ``a`` waits for the desk in that way.
+    """
     is_ready = anyio.Event()
 
     async def host(task_status: TaskStatus[None]) -> None:
-        async with desk_at(sim, place):
+        async with desk_at(sim, place) as (a, local_desk):
+            if consumer:
+                await a.start(Consumer, local_desk, consumer)
             task_status.started()
             await is_ready.wait()
             await anyio.sleep(1)

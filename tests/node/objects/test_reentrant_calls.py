@@ -27,7 +27,7 @@ from tests.actors.objects.desks import (
     wait_for_bell,
 )
 from tests.node.monitoring.traces import Traces
-from tests.node.objects.places import HOSTED, REMOTE, desk_at, desk_of, supervised_desk
+from tests.node.objects.places import HOSTED, REMOTE, desk_at, desk_of, desk_on_leaving_node, supervised_desk
 from tests.node.objects.test_other_processes import client_of
 from tests.node.test_planned_stop_on_both_loops import node
 
@@ -245,6 +245,39 @@ def test_idle_local_consumer_does_not_fail_at_the_exit_of_the_last_node(how: str
 
     with ActorFailures():
         simulate(scenario, seed=1)
+
+
+@pytest.mark.parametrize("place", HOSTED)
+@pytest.mark.parametrize("how", ["call", "stream"])
+def test_idle_local_consumer_does_not_fail_in_a_deploy(how: str, place: str, caplog: pytest.LogCaptureFixture) -> None:
+    async def scenario(sim: Simulation) -> None:
+        async with desk_on_leaving_node(sim, place, consumer=how):
+            await anyio.sleep(30)
+
+    with ActorFailures():
+        simulate(scenario, seed=1)
+    assert "cancels 1 calls or streams" in caplog.text
+
+
+def test_task_outlasts_the_singleton_that_it_polls_at_the_exit_of_the_last_node() -> None:
+    """L13: the handlers of its actor may still need it."""
+
+    class Follower(Desk):
+        def __init__(self, source: Desk) -> None:
+            self.ctx.start_soon(self._follow, source)
+
+        async def _follow(self, source: Desk) -> None:
+            with suppress(ActorStoppedError):
+                await source.wait()
+            LOG.append(("continued", 0))
+
+    async def scenario(sim: Simulation) -> None:
+        async with desk_at(sim, "singleton") as (caller, desk):
+            await caller.start(Follower, desk)
+            await anyio.sleep(1)
+        assert "continued" in steps()
+
+    simulate(scenario, seed=1)
 
 
 @pytest.mark.parametrize("how", ["call", "stream"])
