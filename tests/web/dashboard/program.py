@@ -36,7 +36,7 @@ class NotWelcomeError(ApplicationError):
     pass
 
 
-class Note(Entity[Lines], num_shards=12, timeout=3600, passivation=Passivation(idle=3600)):
+class Note(Entity[Lines], num_shards=12, timeout=3600, passivation=Passivation(idle=3600, limit=100_000)):
     async def write(self, line: str) -> None:
         self.state.lines.append(line)
         self.ctx.emit(Written(line))
