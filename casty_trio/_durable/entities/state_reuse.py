@@ -74,7 +74,7 @@ def _may_have_own_code(cls: object) -> bool:
     return isinstance(cls, type) and cls.__module__ not in STANDARD_MODULES and not issubclass(cls, PLAIN)
 
 
-@lru_cache(maxsize=10_000)
+@lru_cache(maxsize=10_000, typed=True)  # a proxy is equal to its function
 def _used_names(cls: type, method: object) -> frozenset[str] | None:
     """The global and attribute names in the code of a method, and of the members of the class that it uses.
 
@@ -84,7 +84,8 @@ def _used_names(cls: type, method: object) -> frozenset[str] | None:
     names = {"state", "ctx"}
     for member in members:  # the loop adds further ones
         function = member.fget if isinstance(member, property) else getattr(member, "__func__", member)
-        if not isinstance(function, FunctionType) or function.__closure__:
+        # The exact type counts: a proxy, such as a decorator of wrapt, shows the code of its function and hides its own.
+        if type(function) is not FunctionType or function.__closure__:
             return None
         defaults = (*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values())
         if not all(isinstance(each, PLAIN) for each in defaults):

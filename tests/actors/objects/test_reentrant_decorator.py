@@ -1,16 +1,18 @@
 """The functions and classes that `reentrant` accepts, and the errors for the others."""
 
+import inspect
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from functools import wraps
 from typing import Any
 
 import pytest
+import wrapt
 from trio.testing import MockClock
 
-from casty_trio import ActorSystem, Behaviors, Entity, Workflow, job, reentrant, resource, step
+from casty_trio import Actor, ActorSystem, ApplicationError, Behaviors, Entity, Workflow, job, reentrant, resource, step
 from casty_trio.errors import SettingsError, UsageError
-from tests.actors.objects.desks import Desk, about, duration, outcomes
+from tests.actors.objects.desks import Desk, about, duration, outcomes, read
 
 pytestmark = pytest.mark.anyio
 
@@ -30,28 +32,83 @@ def wrapped(function: Callable[..., Any]) -> Any:
     return wrapper
 
 
-@pytest.mark.parametrize(
-    "override", [reentrant(wrapped(Desk.ordinary)), wrapped(reentrant(Desk.ordinary))], ids=["above", "below"]
-)
-async def test_order_of_decorators_does_not_matter(override: Any, autojump_clock: MockClock) -> None:
+def proxied(function: Callable[..., Any]) -> Any:
+    """A decorator of wrapt. Its result is no function, but passes for the one that it wraps."""
+
+    def call(inner: Callable[..., Any], instance: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        return inner(*args, **kwargs)
+
+    return wrapt.FunctionWrapper(function, call)
+
+
+@pytest.mark.parametrize("decorator", [wrapped, proxied])
+@pytest.mark.parametrize("place", ["above", "below"])
+async def test_order_of_decorators_does_not_matter(place: str, decorator: Any, autojump_clock: MockClock) -> None:
     """The class of the actor decides, and not that of the proxy."""
 
     class Decorated(Desk):
-        ordinary = override
+        ordinary = reentrant(decorator(Desk.ordinary)) if place == "above" else decorator(reentrant(Desk.ordinary))
 
     async with ActorSystem() as system:
         desk = system.proxy(Desk, (await system.start(Decorated)).ref)
         assert await duration(outcomes(desk.ordinary(1), desk.ordinary(1))) == about(1)
 
 
-async def test_original_function_stays_ordinary(autojump_clock: MockClock) -> None:
-    reentrant(Desk.ordinary)
+@pytest.mark.parametrize("original", [Desk.ordinary, proxied(Desk.ordinary)], ids=["function", "wrapt"])
+async def test_original_function_stays_ordinary(original: Any, autojump_clock: MockClock) -> None:
+    class Base(Desk):
+        ordinary = original
 
-    class Unchanged(Desk): ...
+    reentrant(Base.ordinary)
+
+    class Unchanged(Base): ...
 
     async with ActorSystem() as system:
         desk = await system.start(Unchanged)
         assert await duration(outcomes(desk.ordinary(1), desk.ordinary(1))) == about(2)
+
+
+def only_for_owner(function: Callable[..., Any]) -> Any:
+    def check(inner: Callable[..., Any], vault: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        if vault.owner not in (*args, *kwargs.values()):
+            raise ApplicationError("forbidden")
+        return inner(*args, **kwargs)
+
+    return wrapt.FunctionWrapper(function, check)
+
+
+class Vault(Actor):
+    owner = "ann"
+
+    @reentrant
+    @only_for_owner
+    async def open(self, user: str, item: str = "gold") -> str:
+        return item
+
+    @reentrant
+    @only_for_owner
+    async def browse(self, user: str) -> AsyncIterator[str]:
+        yield "gold"
+
+
+async def test_decorator_of_wrapt_below_it_checks_each_call() -> None:
+    async with ActorSystem() as system:
+        vault = await system.start(Vault)
+        assert await vault.open("ann") == "gold"
+        with pytest.raises(ApplicationError, match="forbidden"):
+            await vault.open("eve")
+
+
+async def test_decorator_of_wrapt_below_it_checks_each_stream() -> None:
+    async with ActorSystem() as system:
+        vault = await system.start(Vault)
+        assert await read(system, vault.browse, "ann") == ["gold"]
+        with pytest.raises(ApplicationError, match="forbidden"):
+            await read(system, vault.browse, "eve")
+
+
+def test_method_with_a_decorator_of_wrapt_stays_a_coroutine_function() -> None:
+    assert inspect.iscoroutinefunction(Vault.open)
 
 
 async def test_method_works_without_a_system() -> None:
@@ -68,6 +125,7 @@ async def test_method_works_without_a_system() -> None:
         ("on_terminated", reentrant(method), "is a hook"),
         ("lend", asynccontextmanager(reentrant(generator)), "read it with system.stream"),
         ("lend", reentrant(asynccontextmanager(generator)), "read it with system.stream"),  # type: ignore[type-var]
+        ("lend", reentrant(proxied(asynccontextmanager(generator))), "read it with system.stream"),
     ],
 )
 def test_member_that_would_not_work_is_refused(name: str, member: object, remedy: str) -> None:

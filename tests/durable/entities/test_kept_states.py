@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import ClassVar
+from typing import Any, ClassVar
 
 import attrs
 import pytest
+import wrapt
 
 from casty_trio import Entity
 from casty_trio.testing import TestSystem
@@ -89,3 +90,28 @@ async def test_list_of_a_class_is_not_shared_although_the_state_has_not_changed(
         await system.entity(Basket, "ann").clear_wishes()
         await system.entity(Basket, "ann").wish(1)
     assert Defaults.PRICES == []
+
+
+async def test_state_that_a_decorator_of_wrapt_keeps_does_not_change_later() -> None:
+    audited: list[list[int]] = []
+
+    @wrapt.decorator
+    def audit(inner: Any, prices: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        audited.append(prices.state)
+        return inner(*args, **kwargs)
+
+    class Prices(Entity[list[int]]):
+        async def add(self, price: int) -> None:
+            self.state.append(price)
+
+        @audit
+        async def first(self) -> int:
+            return self.state[0]
+
+    async with TestSystem() as system:
+        system.serve(Prices)
+        prices: Any = system.entity(Prices, "ann")
+        await prices.add(1)
+        await prices.first()
+        await prices.add(2)
+    assert audited == [[1]]

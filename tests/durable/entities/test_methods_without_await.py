@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 import anyio
 import pytest
 
-from casty_trio import Entity
+from casty_trio import Entity, step
 from casty_trio.errors import ActorFailedError
 from casty_trio.testing import TestSystem
 
@@ -67,3 +67,15 @@ async def test_plain_function_that_is_marked_as_a_coroutine_function_may_wait() 
     async with TestSystem() as system:
         system.serve(Decorated)
         assert await system.entity(Decorated, "one").later() == 2
+
+
+async def test_method_that_is_a_step_may_wait() -> None:
+    class Fetcher(Entity[None]):
+        @step
+        async def fetch(self) -> int:
+            await anyio.sleep(0.5)
+            return 2
+
+    async with TestSystem() as system:
+        system.serve(Fetcher)
+        assert await system.entity(Fetcher, "one").fetch() == 2
