@@ -257,7 +257,10 @@ class SharedValue(Generic[T]):
 
     @property
     def value(self) -> T:
-        """The value in the copy of this node. A client has no copy, and raises `UsageError`: use `read`."""
+        """The value in the copy of this node. A client has no copy, and raises `UsageError`: use `read`.
+
+        In a workflow, read it in a step. A read in ``run`` pauses the workflow, because a replay could get another value.
+        """
         value: T = self._access.value(self._name)
         return value
 
