@@ -6,8 +6,10 @@ processes: `run.py` starts the others, and `run.out` contains the output of all 
 
 import re
 import shutil
+import socket
 import subprocess
 import sys
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -112,3 +114,30 @@ def test_users_of_a_node_that_has_joined_again_are_online() -> None:
 def test_index_links_to_every_example() -> None:
     linked = {EXAMPLES / target for target in re.findall(r"\]\((.+?)\)", (EXAMPLES / "README.md").read_text("utf-8"))}
     assert linked == {path.parent if path.name == "run.py" else path for path in programs()} | ENDLESS
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("app", "kind", "request_that_fails"),
+    [("weather_station.py", socket.SOCK_DGRAM, b"cellar nan"), ("chat_server.py", socket.SOCK_STREAM, b"kitchen\ncrash\n")],
+    ids=["weather_station", "chat_server"],
+)
+def test_example_that_serves_a_port_logs_its_failures(app: str, kind: socket.SocketKind, request_that_fails: bytes) -> None:
+    # Port 0 would select the scripted run of the weather station.
+    with socket.socket(type=kind) as probe:
+        probe.bind(("127.0.0.1", 0))
+        address = probe.getsockname()
+    command = [sys.executable, "-u", str(NURSERIES / app), str(address[1])]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as server:
+        watchdog = threading.Timer(30, server.kill)
+        watchdog.start()
+        try:
+            assert server.stdout is not None
+            assert any("with: nc" in line for line in server.stdout)
+            with socket.socket(type=kind) as client:
+                client.connect(address)
+                client.sendall(request_that_fails)
+                assert any("Traceback" in line for line in server.stdout)
+        finally:
+            watchdog.cancel()
+            server.kill()

@@ -1,0 +1,62 @@
+"""The Dockerfile, as far as it can be checked without Docker."""
+
+import json
+import os
+import re
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from tests.cluster.membership.chaos.processes import reserve_ports
+from tests.helpers.kubernetes import manifest
+
+ROOT = Path(__file__).parents[2]
+DOCKERFILE = (ROOT / "Dockerfile").read_text(encoding="utf-8").replace("\\\n", "")
+PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
+WHEEL = set(PROJECT["tool"]["hatch"]["build"]["targets"]["wheel"]["only-include"])
+COPIED = {
+    name.rstrip("/") for line in re.findall(r"^COPY (?!--from)(.*) \S+$", DOCKERFILE, re.MULTILINE) for name in line.split()
+}
+
+
+def command_of(instruction: str) -> list[str]:
+    [command] = re.findall(rf'^{instruction} .*?(\[".*\])$', DOCKERFILE, re.MULTILINE)
+    return list(json.loads(command))
+
+
+def test_image_gets_each_file_of_the_wheel() -> None:
+    assert set() == WHEEL - COPIED
+
+
+def test_docker_is_sent_each_file_that_the_image_copies() -> None:
+    lines = (ROOT / ".dockerignore").read_text(encoding="utf-8").splitlines()
+    assert {line[1:].rstrip("/") for line in lines if line.startswith("!")} == COPIED
+
+
+def test_image_installs_tini_and_starts_the_node_below_it() -> None:
+    """As process 1, the node would miss a SIGTERM during its imports."""
+    assert command_of("ENTRYPOINT")[0] == "tini"
+    assert re.search(r"apt-get install .* tini ", DOCKERFILE.rpartition("\nFROM ")[2])
+
+
+def test_node_is_not_process_1_of_its_pod() -> None:
+    assert manifest()["StatefulSet"]["spec"]["template"]["spec"]["shareProcessNamespace"]
+
+
+@pytest.mark.slow
+def test_health_check_bypasses_a_proxy() -> None:
+    with reserve_ports(2, Random()) as (port, unused_port):
+        variables = {name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy")}
+        variables |= {"CASTY_HTTP": f"127.0.0.1:{port}", "http_proxy": f"http://127.0.0.1:{unused_port}"}
+        command = [sys.executable, "-m", "casty_trio", "node", "tests.cli.program:spawn", "--system=shop", "--port=0"]
+        with subprocess.Popen(command, cwd=ROOT, env=variables, stdout=subprocess.PIPE, text=True) as node:
+            try:
+                assert node.stdout is not None
+                assert any(" runs at " in line for line in node.stdout)
+                subprocess.run([sys.executable, *command_of("HEALTHCHECK")[1:]], env=variables, timeout=30, check=True)
+            finally:
+                node.kill()
