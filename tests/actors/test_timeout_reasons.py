@@ -10,7 +10,7 @@ from typing import Any
 import anyio
 import pytest
 
-from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors
+from casty_trio import ActorContext, ActorRef, ActorSystem, Backoff, Behavior, Behaviors, OneForOneStrategy
 from casty_trio.errors import AskTimeoutError
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]
@@ -91,3 +91,27 @@ async def test_timeout_says_why_no_handler_runs(waited_for: str) -> None:
         error = await timeout_of(system, system.spawn(behavior()))
     assert error.waited_for == waited_for
     assert text in str(error)
+
+
+def fail(ctx: ActorContext[Work], message: Work) -> None:
+    raise OSError
+
+
+async def test_timeout_during_a_back_off_says_that_the_actor_waits_to_restart() -> None:
+    async with ActorSystem("app") as system:
+        ref = system.spawn(Behaviors.supervise(Behaviors.receive(fail), OneForOneStrategy(backoff=Backoff(100, 100))))
+        ref.tell(Work())
+        error = await timeout_of(system, ref)
+    assert str(error).endswith("the actor has failed, and waits to restart")
+
+
+async def test_timeout_during_a_slow_restart_names_the_line_of_the_hook() -> None:
+    async def pre_restart(ctx: ActorContext[Work], failure: Exception) -> None:
+        await anyio.sleep(3)
+
+    async with ActorSystem("app") as system:
+        behavior = Behaviors.with_lifecycle(Behaviors.receive(fail), pre_restart=pre_restart)
+        ref = system.spawn(Behaviors.supervise(behavior, OneForOneStrategy()))
+        ref.tell(Work())
+        error = await timeout_of(system, ref)
+    assert "waits to restart (at test_timeout_reasons.py:" in str(error)

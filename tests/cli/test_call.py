@@ -16,8 +16,9 @@ import pydantic
 import pytest
 import trio
 
-from casty_trio import ApplicationError, ClusterClient, Entity, Workflow
+from casty_trio import ApplicationError, Behaviors, ClusterClient, ClusteredActorSystem, Entity, Workflow
 from casty_trio._cli.commands import main
+from tests.node.objects.test_other_processes import tens
 
 pytestmark = pytest.mark.slow
 
@@ -62,11 +63,16 @@ class Loan(Entity[int]):
     def __init__(self, rate: float) -> None: ...
 
 
+def spawn_tens(system: ClusteredActorSystem) -> None:
+    system.spawn(Behaviors.sharded(tens, num_shards=1), "tens")
+
+
 @pytest.fixture(scope="module")
 def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """The store of a node that serves `Account`, `Welcome` and a sharded behaviour."""
+    """The store of a node that serves `Account`, `Welcome`, a sharded behaviour and a sharded `Actor`."""
     path = str(tmp_path_factory.mktemp("call") / "bank.db")
     names = ["tests.cli.test_call:Account", "tests.cli.test_call:Welcome", "tests.cli.program:spawn_counter"]
+    names.append("tests.cli.test_call:spawn_tens")
     command = [sys.executable, "-m", "casty_trio", "node", *names, "--system", "bank", "--store", path]
     with subprocess.Popen(command, cwd=Path(__file__).parents[2], stdout=subprocess.PIPE, text=True) as node:
         try:
@@ -115,8 +121,9 @@ def test_key_counts_for_the_command_and_for_proxies(call: Run, store: str) -> No
     ("arguments", "expected"),
     [
         (["Account", "deposit"], "write TYPE/ID"),
-        (["Acc/ann", "deposit"], "no node serves the type 'Acc': the cluster has Account, Welcome, counter"),
+        (["Acc/ann", "deposit"], "no node serves the type 'Acc': the cluster has Account, Welcome, counter, tens"),
         (["counter/ann", "count"], "use the command 'ask'"),
+        (["tens/ann", "add"], "For a sharded Actor, use client.proxy"),
         (["Account/ann", "__init__"], "its methods are deposit, echo, fail, plan, withdraw"),
         (["Account/ann", "deposit"], "needs the argument 'amount'"),
         (["Account/ann", "deposit", "5"], "have to be a JSON object"),

@@ -188,6 +188,8 @@ def find_program_line(frame: FrameType) -> FrameType:
     return frame if found is None or module_of(found).partition(".")[0] in LIBRARIES else found
 
 
+IN_LIBRARY: Final = "at a line of casty_trio"
+
 WAITS_FOR_STORE: Final = "waits for its store"
 
 
@@ -208,5 +210,5 @@ def waiting_place(task: ActorTask) -> str:
             is_in_store = False
     if module == "casty_trio._actors.objects.stream_sender":  # on asyncio, the frames end before an async generator
         return "in its generator"
-    otherwise = WAITS_FOR_STORE if is_in_store else "at a line of casty_trio"
+    otherwise = WAITS_FOR_STORE if is_in_store else IN_LIBRARY
     return f"at {', called from '.join(reversed(lines))}" if lines else otherwise

@@ -270,7 +270,7 @@ def test_factory_whose_call_names_no_class_is_refused(annotation: object) -> Non
 
     async def scenario(sim: Simulation) -> None:
         async with node(sim, "a") as a:
-            with pytest.raises(UnsupportedTypeError, match="does not tell which messages it handles"):
+            with pytest.raises(UnsupportedTypeError, match=r"does not tell which messages it handles: .*Call\[Room\]"):
                 a.spawn(Behaviors.sharded(factory), "counters")
 
     simulate(scenario, seed=1)

@@ -1,0 +1,65 @@
+"""The errors and warnings about a sharded `Actor` point to their real cause."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+import anyio
+import pytest
+
+from casty_trio import Actor, Behavior, Behaviors, Call, reentrant
+from casty_trio.errors import AskError, CastyError
+from casty_trio.testing import Simulation, simulate
+from tests.actors.objects.desks import Desk, read
+from tests.node.objects.places import supervised_desk
+from tests.node.objects.test_other_processes import client_of
+from tests.node.test_planned_stop_on_both_loops import node
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+
+
+@dataclass
+class Token:
+    text: str
+
+
+class Model(Actor):
+    @reentrant
+    async def tokens(self) -> AsyncIterator[Token]:
+        yield Token("hello")
+
+
+def model(entity_id: str) -> Behavior[Call[Model]]:
+    return Behaviors.of(Model)
+
+
+def test_error_for_an_annotation_that_cannot_be_resolved_names_type_checking() -> None:
+    async def scenario(sim: Simulation) -> None:
+        async with node(sim, "a") as a, client_of(sim) as client:
+            a.spawn(Behaviors.sharded(model, num_shards=1), "models")
+            await anyio.sleep(1)
+            with pytest.raises(CastyError, match=r"If you have annotated a specific type, .* TYPE_CHECKING"):
+                await read(client, client.proxy(Model, client.entity_ref("models", "ann")).tokens)
+
+    simulate(scenario, seed=1)
+
+
+def test_exit_with_many_open_streams_warns_once_for_each_type(caplog: pytest.LogCaptureFixture) -> None:
+    async def scenario(sim: Simulation) -> None:
+        async def listen(type_name: str, entity_id: str) -> None:
+            with suppress(AskError):
+                await read(a, a.proxy(Desk, a.entity_ref(type_name, entity_id)).listen)
+
+        async with anyio.create_task_group() as group, node(sim, "a") as a:
+            for type_name in ("desks", "tables"):
+                a.spawn(Behaviors.sharded(supervised_desk, num_shards=1), type_name)
+                for number in range(10):
+                    group.start_soon(listen, type_name, str(number))
+            await anyio.sleep(2)
+        assert a.report().cancelled_work == 20
+
+    simulate(scenario, seed=1)
+    assert sorted(text.split("/")[1] for text in caplog.messages if "its work was cancelled" in text) == ["desks", "tables"]
