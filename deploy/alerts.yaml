@@ -93,11 +93,27 @@ groups:
           sum by (job, namespace, type) (rate(casty_failures_total[2m]))
             / sum by (job, namespace, type) (rate(casty_handled_messages_total[2m])) > 0.01
         for: 5m
-        labels: { severity: warning }
+        labels: { severity: warning, cause: frequent_failures }
         annotations:
           summary: >-
             {{ $value | humanizePercentage }} of the handlers of {{ $labels.type }} fail. `casty-trio top` names the entities.
-          description: The log of the node has the traceback.
+          description: >-
+            The log of the node has the traceback. An Actor without a strategy keeps its object after a failure, and so it
+            also keeps a broken connection.
+
+      # The rule above misses a type that is called only every few minutes, for example by a timer. One failure stays in this
+      # range for less time than `for` demands, so it fires no alert.
+      - alert: CastyFailingHandlers
+        expr: |
+          sum by (job, namespace, type) (rate(casty_failures_total[20m]))
+            / sum by (job, namespace, type) (rate(casty_handled_messages_total[20m])) > 0.5
+        for: 30m
+        labels: { severity: warning, cause: lasting_failures }
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the handlers of {{ $labels.type }} fail. Most have failed for half an hour."
+          description: >-
+            The log of the node has the traceback. An Actor without a strategy keeps its object after a failure, and so it
+            also keeps a broken connection.
 
       # At least three have failed, and more than have completed. A new node may work off a backlog before its first scrape,
       # which is no increase. So a new series counts with its whole value.

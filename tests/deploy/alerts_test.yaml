@@ -60,6 +60,34 @@ tests:
         expr: count by (alertname, job) (ALERTS{alertstate="firing"})
         exp_samples: [{ labels: '{alertname="CastyFailingAsks", job="a"}', value: 1 }]
 
+  - name: a type whose calls keep failing fires after five minutes, but neither one in a thousand nor a short outage does
+    interval: 15s
+    input_series:
+      - { series: 'casty_handled_messages_total{job="a", type="broken"}', values: 0+150x160 }
+      - { series: 'casty_failures_total{job="a", type="broken"}', values: 0+150x24 3600x135 }
+      - { series: 'casty_handled_messages_total{job="a", type="rare"}', values: 0+1000x160 }
+      - { series: 'casty_failures_total{job="a", type="rare"}', values: 0+1x160 }
+      - { series: 'casty_handled_messages_total{job="a", type="outage"}', values: 0+150x4 600x155 }
+      - { series: 'casty_failures_total{job="a", type="outage"}', values: 0+150x4 600x155 }
+    promql_expr_test:
+      - { eval_time: 5m, expr: 'ALERTS{alertstate="firing"}', exp_samples: [] }
+      - eval_time: 40m
+        expr: count by (alertname, type) (max_over_time(ALERTS{alertstate="firing"}[40m]))
+        exp_samples: [{ labels: '{alertname="CastyFailingHandlers", type="broken"}', value: 1 }]
+
+  - name: a timer that fails every ten minutes fires after half an hour, but not one that fails once
+    interval: 1m
+    input_series:
+      - { series: 'casty_handled_messages_total{job="a", type="broken"}', values: 0 1x9 2x9 3x9 4x9 }
+      - { series: 'casty_failures_total{job="a", type="broken"}', values: 0 1x9 2x9 3x9 4x9 }
+      - { series: 'casty_handled_messages_total{job="a", type="once"}', values: 0 1x9 2x9 3x9 4x9 }
+      - { series: 'casty_failures_total{job="a", type="once"}', values: 0 1x39 }
+    promql_expr_test:
+      - { eval_time: 30m, expr: 'ALERTS{alertstate="firing"}', exp_samples: [] }
+      - eval_time: 40m
+        expr: count by (alertname, type) (max_over_time(ALERTS{alertstate="firing"}[40m]))
+        exp_samples: [{ labels: '{alertname="CastyFailingHandlers", type="broken"}', value: 1 }]
+
   - name: messages that are tried again fire only if the failures last
     interval: 15s
     input_series:

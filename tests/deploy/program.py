@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 import anyio
 
-from casty_trio import ActorContext, Behavior, Behaviors, ClusteredActorSystem, Entity, Queue, Workflow, job
+from casty_trio import Actor, ActorContext, Behavior, Behaviors, Call, ClusteredActorSystem, Entity, Queue, Workflow, job
 
 
 @dataclass
@@ -22,6 +22,15 @@ class Till(Entity[Count], num_shards=12, timeout=600):
     async def hang(self, file: str) -> None:
         while await anyio.Path(file).exists():  # noqa: ASYNC110 - another process deletes it
             await anyio.sleep(0.1)
+
+
+class Printer(Actor):
+    async def print(self) -> None:
+        raise ConnectionError("the printer is gone")
+
+
+def printer(entity_id: str) -> Behavior[Call[Printer]]:
+    return Behaviors.of(Printer)
 
 
 class Refund(Workflow[None, None], queue=Queue(limit=1, limit_per_key=1)):
@@ -65,6 +74,7 @@ def start(system: ClusteredActorSystem) -> None:
     system.serve(Till)
     system.serve(Refund)
     system.spawn(Behaviors.sharded(mailer, num_shards=12), "mailer")
+    system.spawn(Behaviors.sharded(printer, num_shards=3), "printer")
     system.serve(send_receipt)
     system.serve(back_up)
     system.spawn(Behaviors.singleton(mailer("newsletter")), "newsletter")

@@ -16,7 +16,7 @@ from tests.helpers.etcd import running
 
 DEPLOY = Path(__file__).parents[2] / "deploy"
 
-SHORTER = {r"for: \d+m": "for: 2s", r"\[2m\]": "[3s]", r"_age_seconds > 30\b": "_age_seconds > 5"}
+SHORTER = {r"for: \d+m": "for: 2s", r"\[20?m\]": "[3s]", r"_age_seconds > 30\b": "_age_seconds > 5"}
 """Patterns in the rules, and their replacements."""
 
 

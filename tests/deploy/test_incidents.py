@@ -17,7 +17,7 @@ import pytest
 
 from casty_trio import Every
 from tests.deploy.cluster import WatchedCluster
-from tests.deploy.program import Mail, Refund, Till, back_up
+from tests.deploy.program import Mail, Printer, Refund, Till, back_up
 from tests.deploy.prometheus import DEPLOY, promtool
 from tests.stores.postgres import crash, query
 
@@ -99,6 +99,15 @@ def test_handler_that_fails_in_a_loop(cluster: WatchedCluster) -> None:
         cluster.wait_for_alert("CastyFailingAsks")
         assert "handlers of Till fail" in cluster.wait_for_alert("CastyFailingHandlers")["annotations"]["summary"]
         cluster.assert_named("failing Till/broken")
+
+
+def test_actor_that_continues_after_each_failure_of_a_told_call(cluster: WatchedCluster) -> None:
+    async def tell() -> None:
+        cluster.client.tell(cluster.client.proxy(Printer, cluster.client.entity_ref("printer", "broken")).print)
+
+    with cluster.repeating(tell):
+        assert "handlers of printer fail" in cluster.wait_for_alert("CastyFailingHandlers")["annotations"]["summary"]
+        cluster.assert_named("failing printer/broken")
 
 
 def test_handler_that_hangs(cluster: WatchedCluster, file: str) -> None:
