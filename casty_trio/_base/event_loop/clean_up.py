@@ -129,11 +129,17 @@ def allow_clean_up() -> CleanUp:
     return _NO_CLEAN_UP if task is None else AsyncioCleanUp(task)
 
 
+def end_clean_up() -> None:
+    """Lower the shield of the current task's innermost `allow_clean_up` block, so that its next ``await`` is cancelled."""
+    if not in_trio_task() and (block := _innermost_block(nursery_task_of(asyncio.current_task()))) is not None:
+        block.end()
+
+
 def forbid_clean_up(native: NativeTask) -> None:
     """Remove the shields of a task's `allow_clean_up` blocks for good, so that each ``await`` can be cancelled."""
     if native in awaited_tasks:
-        _, end_clean_up = awaited_tasks[native]
-        end_clean_up()
+        _, lower_shield = awaited_tasks[native]
+        lower_shield()
     task = nursery_task_of(native)
     if task is not None:
         task.may_clean_up = False
