@@ -77,7 +77,11 @@ class ActorStopped(Event, frozen=True):
 
 
 class ActorFailed(Event, frozen=True):
-    """A handler, a setup function, a lifecycle hook or a background task of an actor has raised an exception.
+    """A handler, a method, a setup function, a lifecycle hook or a background task of an actor has raised an exception.
+
+    The actor may still run: a strategy may restart or resume it, and an `Actor` without one continues after a failed method.
+    So if a subscriber calls another actor for each event, and that call always fails, the events never end. Call only
+    methods that catch their own errors.
 
     If an actor fails while it handles an `ActorFailed`, this is only logged: another event could cause the next failure.
 
