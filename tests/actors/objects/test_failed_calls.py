@@ -1,18 +1,19 @@
 """L23: which failures end only their call, and which ones end the object. A table of places is in ``tests/node/objects``."""
 
+import asyncio
 import logging
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, ExitStack
 
 import anyio
 import pytest
 
-from casty_trio import Actor, ActorContext, ActorSystem, Behaviors, OneForOneStrategy, Terminated, reentrant
+from casty_trio import Actor, ActorContext, ActorSystem, Behavior, Behaviors, OneForOneStrategy, Terminated, reentrant
 from casty_trio.errors import ActorFailedError, ActorStoppedError, ApplicationError
 from casty_trio.events import ActorFailed
 from casty_trio.testing import ActorFailures, UnexpectedFailureError
 from tests.actors.objects.classes import RESUME, Counter
-from tests.actors.objects.desks import Desk, later, open_desk, outcomes
+from tests.actors.objects.desks import Desk, later, open_desk, outcomes, read
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]
 
@@ -194,29 +195,88 @@ async def test_behaviour_still_resumes_after_a_failure_has_closed_its_task_group
             await AsyncExitStack().enter_async_context(anyio.create_task_group())
         inverses.append(1 / number)
 
+    def setup(ctx: ActorContext[int]) -> Behavior[int]:
+        starts.append(ctx)
+        return Behaviors.receive(receive)
+
     inverses: list[float] = []
     starts: list[object] = []
     async with ActorSystem() as system:
-        behavior = Behaviors.setup(lambda ctx: (starts.append(ctx), Behaviors.receive(receive))[1])
-        ref = system.spawn(Behaviors.supervise(behavior, RESUME))
+        ref = system.spawn(Behaviors.supervise(Behaviors.setup(setup), RESUME))
         ref.tell(0)
         ref.tell(2)
     assert (len(starts), inverses) == (1, [0.5])
 
 
-async def test_task_group_that_a_failed_stream_has_left_open_ends_only_that_stream() -> None:
-    """L20: a reentrant call owns its scopes itself."""
+class Lazy(Connected):
+    """Connects in a reentrant call, whose end closes the task group again."""
+
+    async def on_start(self) -> None:
+        self._state = "new"
+
+    @reentrant
+    async def connect(self) -> None:
+        await super().on_start()
+        await anyio.sleep(1)
+
+    @reentrant
+    async def connect_in_stream(self) -> AsyncIterator[int]:
+        await self.connect()
+        yield 1 // 0
+
+
+@pytest.mark.parametrize(
+    ("strategy", "expected"), [(None, ActorStoppedError), (RESUME, "new")], ids=["stops", "restarts instead of resuming"]
+)
+@pytest.mark.parametrize("is_stream", [False, True])
+async def test_object_does_not_outlive_the_task_group_of_a_reentrant_call(
+    strategy: OneForOneStrategy | None, expected: object, is_stream: bool
+) -> None:
+    async with ActorSystem() as system:
+        actor = await system.start(Lazy, strategy=strategy)
+        failing = read(system, actor.connect_in_stream) if is_stream else actor.connect()
+        assert await outcomes(failing, later(2, actor.state())) == [ActorFailedError, expected]
+
+
+@pytest.mark.parametrize("loop_name", ["asyncio"])
+async def test_object_does_not_outlive_its_failed_task_group_of_asyncio() -> None:
+    class Native(Desk):
+        async def on_start(self) -> None:
+            group = await AsyncExitStack().enter_async_context(asyncio.TaskGroup())
+            group.create_task(self.work(1, error="bug"))
+
+    async with ActorSystem() as system:
+        actor = await system.start(Native)
+        assert await outcomes(actor.ordinary(2), later(3, actor.ordinary())) == [ActorFailedError, ActorStoppedError]
+
+
+@pytest.mark.parametrize("loop_name", ["asyncio"])
+async def test_method_that_awaits_a_cancelled_future_fails_only_its_call() -> None:
+    class Waiter(Counter):
+        async def wait(self) -> None:
+            future = asyncio.get_running_loop().create_future()
+            future.cancel()
+            await future
+
+    async with ActorSystem() as system:
+        actor = await system.start(Waiter)
+        assert await outcomes(actor.add(), actor.wait(), actor.add()) == [1, ActorFailedError, 2]
+
+
+@pytest.mark.parametrize("method", ["fail", "fail_concurrently"])
+async def test_timeout_that_a_failed_method_has_left_open_does_not_end_the_object(method: str) -> None:
+    """A cancel scope without tasks belongs to no connection."""
 
     class Leaking(Counter):
+        async def fail(self) -> None:
+            await anyio.sleep(1)
+            ExitStack().enter_context(anyio.move_on_after(5))
+            raise KeyError
+
         @reentrant
-        async def items(self) -> AsyncIterator[int]:
-            await AsyncExitStack().enter_async_context(anyio.create_task_group())
-            yield 1 // 0
+        async def fail_concurrently(self) -> None:
+            await self.fail()
 
     async with ActorSystem() as system:
         actor = await system.start(Leaking)
-        await actor.add()
-        with pytest.raises(ActorFailedError, match="ZeroDivisionError"):
-            async with system.stream(actor.items) as items:
-                await anext(items)
-        assert await actor.add() == 2
+        assert await outcomes(actor.add(), getattr(actor, method)(), later(9, actor.add())) == [1, ActorFailedError, 2]

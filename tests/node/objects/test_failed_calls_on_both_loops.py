@@ -1,6 +1,6 @@
 """L23: an exception in a method, for each kind of call and each place of the actor."""
 
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from typing import Any
 
@@ -87,7 +87,7 @@ async def fail_once(system: TestSystem, sensor: Sensor, kind: str) -> None:
     elif kind in ("timer", "adapter"):
         await (sensor.fail_by_timer() if kind == "timer" else sensor.fail_by_adapter())
     else:
-        calls = {
+        calls: dict[str, Callable[[], Awaitable[object]]] = {
             "awaited": lambda: sensor.fail(1),
             "reentrant": sensor.fail_concurrently,
             "stream": lambda: read(system, sensor.fail_in_stream),
@@ -123,7 +123,7 @@ async def test_exception_is_logged_published_and_counted_once(
         [report] = [each for each in system.report().types if each.name == "sensor"]
     [record] = [each for each in caplog.records if each.levelname in ("WARNING", "ERROR")]
     assert "continues with the same object (strategy=" in record.getMessage()
-    assert record.exc_info is not None
+    assert record.exc_info
     assert [each.failure for each in published] == [record.exc_info[1]]
     assert (report.failures, sum(method.calls.get("failed", 0) for method in report.methods)) == (1, 1)
 
