@@ -51,7 +51,7 @@ groups:
             `casty-trio top` names the entity.
           description: >-
             A handler hangs, or an entity gets more messages than it can handle. `casty-trio inspect TYPE/ID` shows its
-            mailbox, and the line at which it waits.
+            mailbox, and the line at which it waits. If calls wait at the limit of a reentrant method, `top` names the method.
 
       - alert: CastyStalledStore
         expr: casty_store_oldest_unstored_change_age_seconds > 3 or casty_store_oldest_load_age_seconds > 3

@@ -13,8 +13,9 @@ from casty_trio._cli.output import (
     table_lines,
     wrapped_lines,
 )
-from casty_trio._node.monitoring.formatting import number, usage_text
+from casty_trio._node.monitoring.formatting import count, number, usage_text
 from casty_trio._node.monitoring.inspector_results import EntityDetail, MessageDetail, OperationDetail, Value, WorkflowDetail
+from casty_trio._node.monitoring.problem_detection import waiting_text
 
 LAST_SECOND: Final = datetime.max.replace(microsecond=0, tzinfo=UTC).timestamp()
 """The latest time that has a date. A wait may end later, as with ``timeout=timedelta.max``."""
@@ -29,8 +30,10 @@ def entity_lines(entity: EntityDetail, width: int | None = None) -> list[str]:
     events = [[str(each.number), time_text(each.at), _value(each.value)] for each in entity.events]
     timers = [[each.timer, _due(each), each.text] for each in entity.timers]
     messages = [[str(each.number), _status(each), each.text] for each in entity.messages]
+    calls = () if entity.activity is None else entity.activity.oldest_calls
     for header, rows in (
         _operation_table(operations),
+        (["RUNNING", ">AGE", "WAITS AT"], [[each.method, duration(each.age), each.place] for each in calls]),
         (["MAILBOX"], [[text] for text in entity.mailbox]),
         (["TIMER", "DUE", "MESSAGE"], timers),
         (["STORED", "STATUS", "MESSAGE"], messages),
@@ -48,6 +51,9 @@ def _facts(entity: EntityDetail) -> Iterator[tuple[str, str]]:
     if activity := entity.activity:
         yield "status", activity.status + (f" for {duration(activity.busy_for)}" if activity.busy_for else "")
         yield "load", f"{number(activity.rate)} calls/s, {activity.queued:,} queued"
+        if activity.running_calls:
+            yield "running", count(activity.running_calls, "reentrant call")
+        yield from (("waiting", waiting_text(calls)) for calls in activity.waiting)
         if last := activity.last_failure:
             yield "failures", f"{activity.failures:,}; the last at {time_text(last.at)}: {last.error}"
             yield from [("", last.place)] if last.place else []

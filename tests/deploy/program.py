@@ -4,7 +4,19 @@ from dataclasses import dataclass
 
 import anyio
 
-from casty_trio import Actor, ActorContext, Behavior, Behaviors, Call, ClusteredActorSystem, Entity, Queue, Workflow, job
+from casty_trio import (
+    Actor,
+    ActorContext,
+    Behavior,
+    Behaviors,
+    Call,
+    ClusteredActorSystem,
+    Entity,
+    Queue,
+    Workflow,
+    job,
+    reentrant,
+)
 
 
 @dataclass
@@ -27,6 +39,11 @@ class Till(Entity[Count], num_shards=12, timeout=600):
 class Printer(Actor):
     async def print(self) -> None:
         raise ConnectionError("the printer is gone")
+
+    @reentrant(limit=2)
+    async def scan(self, file: str) -> None:
+        while await anyio.Path(file).exists():  # noqa: ASYNC110 - another process deletes it
+            await anyio.sleep(0.1)
 
 
 def printer(entity_id: str) -> Behavior[Call[Printer]]:

@@ -117,6 +117,19 @@ def test_handler_that_hangs(cluster: WatchedCluster, file: str) -> None:
         cluster.assert_named("stuck Till/hanging")
 
 
+def test_calls_that_hang_at_a_limit(cluster: WatchedCluster, file: str) -> None:
+    def scan() -> None:
+        printer = cluster.client.proxy(Printer, cluster.client.entity_ref("printer", "jammed"))
+        for _ in range(7):
+            cluster.client.tell(printer.scan, file)
+
+    cluster.portal.call(scan)
+    assert "A message to printer on" in cluster.wait_for_alert("CastyStuckEntity")["annotations"]["summary"]
+    assert cluster.prometheus.query('casty_running_reentrant_calls{type="printer"} == 2')
+    assert cluster.prometheus.query('casty_queued_messages{type="printer"} == 5')
+    cluster.assert_named("waiting printer/jammed")
+
+
 def test_flooded_entity(cluster: WatchedCluster, file: str) -> None:
     def flood() -> None:
         mailer = cluster.client.entity_ref("mailer", "flooded", message_type=Mail)

@@ -197,8 +197,7 @@ def waiting_place(task: ActorTask) -> str:
     """Describe where a task waits, such as ``at db.py:7, called from cart.py:12``, or return `WAITS_FOR_STORE`."""
     lines: list[str] = []
     is_in_store = False
-    module = ""
-    for frame, line in task.loop.waiting_frames(task.native):
+    for frame, line in _waiting_frames(task):
         module = module_of(frame)
         if module == "casty_trio._durable.engine.store_calls" and not lines:  # the next frames belong to the database driver
             return WAITS_FOR_STORE
@@ -208,7 +207,16 @@ def waiting_place(task: ActorTask) -> str:
             is_in_store = True
         elif module.startswith("casty_trio._durable.entities."):  # it waits for a method, and not for a commit
             is_in_store = False
-    if module == "casty_trio._actors.objects.stream_sender":  # on asyncio, the frames end before an async generator
-        return "in its generator"
     otherwise = WAITS_FOR_STORE if is_in_store else IN_LIBRARY
     return f"at {', called from '.join(reversed(lines))}" if lines else otherwise
+
+
+def _waiting_frames(task: ActorTask) -> list[tuple[FrameType, int]]:
+    """The frames and lines at which a task waits, the outermost first. For a stream, they include its generator."""
+    frames = list(task.loop.waiting_frames(task.native))
+    # The frames of a task lack a generator that waits at its `yield`. On asyncio, they lack every async generator.
+    generator = getattr(task.background, "generator", None)
+    frame: FrameType | None = getattr(generator, "ag_frame", None)
+    if frame is not None and frame not in dict(frames):
+        frames.insert(0, (frame, frame.f_lineno))
+    return frames

@@ -1,6 +1,7 @@
 """Reads the meters and the services of a system into a `NodeReport`.
 
-It visits only the actors that have something in their mailbox, that await a handler, or that wait for the store.
+It visits only the actors that have something in their mailbox or at a ``limit``, that await a handler, or that wait
+for the store.
 """
 
 from __future__ import annotations
@@ -60,16 +61,17 @@ def report_skipped_runs(meters: Meters, workflow_types: Iterable[str] = ()) -> d
 
 
 def _report_type(meter: TypeMeter, now: float, handler_started_at: float, *, has_calls: bool) -> TypeReport:
-    backlog = [actor for actor in meter.backlog if actor.queued]
+    backlog = {actor: queued for actor in meter.backlog if (queued := actor.queued)}
     methods = tuple(_report_method(*each) for each in sorted(meter.methods.items())) if has_calls else ()
     return TypeReport(
         name=meter.name,
         kind=meter.kind,
         running=meter.running,
         handled=sum(sum(method.calls.values()) for method in methods),
-        queued=sum(actor.queued for actor in backlog),
+        queued=sum(backlog.values()),
         oldest_queued=now - min((actor.arrival() for actor in backlog), default=now),
         oldest_handler=now - handler_started_at,
+        reentrant_calls=meter.reentrant_calls,
         failures=meter.failures,
         dead_letters=meter.dead_letters,
         methods=methods,

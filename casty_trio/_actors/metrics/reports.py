@@ -139,9 +139,11 @@ class TypeReport(msgspec.Struct, frozen=True, kw_only=True):
         kind: ``"sharded"``, ``"singleton"``, ``"actor"``, or ``"workflow"`` for a type of workflows.
         running: number of running entities, instances of the singleton, actors of the family, or workflows in memory.
         handled: number of ended calls of all methods.
-        queued: number of messages and timers that wait in mailboxes, without stashed ones.
+        queued: number of messages and timers that wait in mailboxes, and of calls that wait at a ``limit``. Stashed
+            messages do not count.
         oldest_queued: age of the oldest of them; 0 if there is none.
-        oldest_handler: age of the oldest handler that has not ended; 0 if there is none.
+        oldest_handler: age of the oldest handler that has not ended, without reentrant calls; 0 if there is none.
+        reentrant_calls: number of running reentrant calls, including streams.
         failures: number of failures of handlers and starts.
         dead_letters: number of messages to these actors that no handler has got.
         methods: the calls by method or message class, sorted by name.
@@ -166,6 +168,7 @@ class TypeReport(msgspec.Struct, frozen=True, kw_only=True):
     queued: int = 0
     oldest_queued: float = 0.0
     oldest_handler: float = 0.0
+    reentrant_calls: int = 0
     failures: int = 0
     dead_letters: int = 0
     methods: tuple[MethodReport, ...] = ()

@@ -73,7 +73,7 @@ class Inspector:
         return await self._ask(requests.GetHistory(), History)
 
     async def top(self, limit: int = 10, *, type: str | None = None) -> Top:  # noqa: A002 - as in the records
-        """Return the busiest, most queued, stuck and failing entities and actors.
+        """Return the busiest, most queued, stuck and failing entities and actors, and those with calls that wait at a limit.
 
         Parameters:
             limit: the length of each list, at most 100.

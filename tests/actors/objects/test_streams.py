@@ -316,4 +316,4 @@ async def test_slow_shutdown_points_to_the_generator_that_it_waits_for(caplog: p
     async with anyio.create_task_group() as readers, open_desk() as (system, desk):
         readers.start_soon(outcomes, read(system, desk.listen))
         await anyio.sleep(1)
-    assert re.search(r"\(Desk\.listen\) (at desks\.py|in its generator)", caplog.text)
+    assert re.search(r"\(Desk\.listen\) at desks\.py", caplog.text)
