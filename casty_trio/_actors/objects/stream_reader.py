@@ -11,18 +11,22 @@ anext        ------ the reply ----->   it continues
 
 The end of the block gives up the ask of the call, which cancels the generator. The reader has no task and no cancel scope,
 because programs yield inside its block.
+
+A generator with a ``buffer`` tells its items, and asks only now and then; see `buffered_sender`. For the reader, both kinds
+are the same: it keeps the items in a queue, and replies to an ask when it wants the item after those that came before it.
 """
 
 from __future__ import annotations
 
 import math
 import re
+from collections import deque
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from casty_trio._actors.actor_task import running_task
-from casty_trio._actors.asks.ask import AskSlot
+from casty_trio._actors.asks.ask import TURN, AskSlot
 from casty_trio._actors.asks.deadlock_detection import refuse_circular_read
 from casty_trio._actors.refs import AskableRef, ReplySlot
 from casty_trio._base.event_loop import Parking
@@ -40,6 +44,21 @@ if TYPE_CHECKING:
 STARTED: Final = True
 """The tell with which a call reports that its generator starts."""
 
+ENDED: Final = False
+"""The tell with which a call reports that its generator has ended ahead of the reader. No ask needs to wait any more."""
+
+WINDOW_BYTES: Final = 64 * 1024
+"""A generator with a ``buffer`` waits while more than so many bytes of its items are unconfirmed. HTTP/2 has the same size.
+
+A node that relays the items cannot slow their sender down, so the windows of all its streams have to fit into its queue.
+"""
+
+MIN_ITEM_BYTES: Final = 16
+"""Each item counts as at least so many bytes, also one that is not encoded. So at most 4 096 items fit into the window."""
+
+MAX_UNREAD_BYTES: Final = 2 * WINDOW_BYTES
+"""A reader with more unread items than this refuses the next one. A relay can make an item larger, by rewriting its refs."""
+
 READER_PATH: Final = "/$reader"
 _ANY_READER: Final = re.compile(r"(/\$guests/[0-9]+)?/\$reader")  # with the prefix that a gateway adds for its clients
 
@@ -49,19 +68,25 @@ def is_reader(ref: object) -> bool:
     return isinstance(ref, AskableRef) and _ANY_READER.fullmatch(ref.path) is not None
 
 
+def early_end_error(title: str, reason: str) -> ReplyNotSentError:
+    return ReplyNotSentError(f"the stream of {title} has ended early, because {reason}")
+
+
 class StreamAsk(AskSlot):
     """The ask of a stream's call. It stays open while its asker does other work.
 
     Attributes:
-        unread: the message with the item that the reader has not taken yet; else None.
-        item_ask: the ask of the latest item, until the reader wants the next one.
+        unread: the messages with the items that the reader has not taken yet, each with its size in bytes.
     """
 
     def __init__(self, runtime: BaseRuntime, target: object, call_class: type[MethodCall], start_timeout: float) -> None:
         super().__init__(runtime, target, math.inf, runtime.clock())
         self.may_call = False
-        self.unread: Any = None
-        self.item_ask: ReplySlot | None = None
+        self.unread: deque[tuple[Any, int]] = deque()
+        self._unread_bytes = 0
+        self._received = 0
+        self._confirmed: float = 0  # the reader has requested the item after so many items
+        self._sender_asks: deque[tuple[int, ReplySlot]] = deque()  # each with the number of items that came before its reply
         self._call_class = call_class
         self._timeout = start_timeout
 
@@ -82,21 +107,79 @@ class StreamAsk(AskSlot):
         try:
             await self._parking.park()
         finally:
-            del asks[id(self)]
+            asks.pop(id(self), None)
 
     def allow_repetition(self) -> None:
         """Do nothing, because a stream is never repeated."""
 
-    def receive(self, message: object, slot: ReplySlot | None) -> bool:
-        """Take `STARTED`, or an item with its ask. Returns False for anything else."""
-        assert self._parking is not None  # the ask is open
+    def receive(self, message: Any, slot: ReplySlot | None, size: int) -> bool:
+        """Take a message of the sender, which had ``size`` bytes on the wire. Returns False if it is refused."""
         self._start_timer.close()
-        if slot is None or self.item_ask is not None or type(message) is not self._call_class.item_class:
-            return slot is None and message is STARTED
-        self.unread = message if self.copy_reply is None else self.copy_reply(message)
-        self.item_ask = slot
+        if type(message) is self._call_class.item_class:
+            # An item that comes with an ask needs no number: its sender learns of a loss.
+            is_taken = self._is_next(message.number) if slot is None else not self._sender_asks
+            is_taken = is_taken and self._add_item(message, max(size, MIN_ITEM_BYTES))
+        elif type(message) is int and slot is not None:
+            is_repeated = bool(self._sender_asks) and self._sender_asks[-1][0] == message
+            is_taken = not is_repeated and self._is_next(message + 1)
+        else:
+            if message is ENDED:
+                self._confirmed = math.inf
+                self._reply_to_sender()
+            return slot is None
+        if is_taken and slot is not None:
+            self._sender_asks.append((self._received, slot))
+            self._reply_to_sender()
+        return is_taken
+
+    def _is_next(self, number: int) -> bool:
+        """Whether ``number`` is that of the next item. If not, this ends the stream."""
+        if number != self._received + 1:
+            self._end_early(f"item {self._received + 1} was lost or refused on its way: see the log of each process")
+        return not self.closed
+
+    def _add_item(self, message: object, size: int) -> bool:
+        assert self._parking is not None  # the ask is open
+        if self._unread_bytes > MAX_UNREAD_BYTES:
+            self._end_early("its sender has sent more items than a buffer can hold")
+            return False
+        self.unread.append((message if self.copy_reply is None else self.copy_reply(message), size))
+        self._unread_bytes += size
+        self._received += 1
+        if self.asker is not None:
+            # The wait of the reader is over, although its task has not continued yet. A generator that runs ahead may call
+            # the reader's actor before that, and must not be refused as a circle.
+            self.asker.asks.pop(id(self), None)
         self._parking.unpark()
         return True
+
+    def _end_early(self, reason: str) -> None:
+        self.fail(early_end_error(self._call_class.signature.title, reason))
+
+    def take_item(self) -> Any:
+        message, size = self.unread.popleft()
+        self._unread_bytes -= size
+        return message.value
+
+    def request_item(self) -> None:
+        """Confirm the items that the reader has taken, because it wants the next one."""
+        self._confirmed = max(self._confirmed, self._received - len(self.unread))
+        self._reply_to_sender()
+
+    def _reply_to_sender(self) -> None:
+        while self._sender_asks and self._sender_asks[0][0] <= self._confirmed and not self.closed:
+            _, slot = self._sender_asks.popleft()
+            if not slot.closed:
+                with leaving_methods_immediately():
+                    slot.tell(True)
+
+    def leave(self) -> None:
+        """Cancel the generator, and drop its unread items, because the reader has left its block."""
+        if not self.closed:
+            self.give_up()
+        self.unread.clear()
+        while self._sender_asks:  # a shield around the ``yield`` would keep the cancellation out
+            self._sender_asks.popleft()[1].fail(ActorStoppedError("the reader has left its block"))
 
     def expire(self) -> None:
         text = f"{self._call_class.signature.title} of {self.asked} has not started within call_timeout={self._timeout:g} s"
@@ -109,7 +192,10 @@ class StreamAsk(AskSlot):
 
 
 class ReaderRef(AskableRef[Any]):
-    """The ref to which a generator sends its items. ``number`` is the random number of the `StreamAsk`."""
+    """The ref to which a generator sends its items. ``number`` is the random number of the `StreamAsk`.
+
+    A connection creates one for each message that it receives, and sets `last_size` to the size of that message.
+    """
 
     def __init__(self, runtime: BaseRuntime, number: int) -> None:
         self._runtime = runtime
@@ -121,7 +207,7 @@ class ReaderRef(AskableRef[Any]):
 
     def deliver(self, message: object, slot: ReplySlot | None) -> None:
         ask = self._runtime.find_ask(self._number)
-        if not (isinstance(ask, StreamAsk) and ask.receive(message, slot)) and slot is not None:
+        if not (isinstance(ask, StreamAsk) and ask.receive(message, slot, self.last_size)) and slot is not None:
             self._runtime.dead_letter(message, self, "no stream waits for this item", late=True)
             slot.fail(ActorStoppedError("no stream waits for this item"))
 
@@ -149,6 +235,7 @@ class StreamReader(AbstractAsyncContextManager["StreamReader", None], AsyncItera
         self._refusal = "is not open: read it inside 'async with system.stream(...) as items'"  # empty if `anext` may run
         self._has_seen_end = False
         self._is_reading = False
+        self._turn_ends = -math.inf
 
     async def __aenter__(self) -> Self:
         runtime = self._runtime
@@ -187,22 +274,24 @@ class StreamReader(AbstractAsyncContextManager["StreamReader", None], AsyncItera
         self._check_open()
         if self._is_reading:
             raise UsageError(f"another task is reading this stream of {self._title}: give each task its own stream")
-        if ask.unread is None and ask.item_ask is not None:
-            item_ask, ask.item_ask = ask.item_ask, None
-            if not item_ask.closed:
-                with leaving_methods_immediately():
-                    item_ask.tell(True)
+        ask.request_item()
         self._is_reading = True
         try:
-            await (ask.wait() if ask.unread is None and not ask.closed else self._runtime.loop.checkpoint())
+            if not (ask.unread or ask.closed):
+                await ask.wait()
+            elif ask.unread and self._runtime.clock() < self._turn_ends:
+                # A task switch would cost several times as much as the rest of a buffered item.
+                await self._runtime.loop.checkpoint_if_cancelled()
+            else:
+                await self._runtime.loop.checkpoint()
+                self._turn_ends = self._runtime.clock() + TURN
         finally:
             self._is_reading = False
         self._check_open()
-        if ask.unread is None:
+        if not ask.unread:
             self._raise_unseen_error()
             raise StopAsyncIteration
-        item, ask.unread = ask.unread, None  # after the last ``await``, so that a cancellation loses nothing
-        return item.value
+        return ask.take_item()  # after the last ``await``, so that a cancellation loses nothing
 
     def _check_open(self) -> None:
         if self._refusal:
@@ -212,16 +301,11 @@ class StreamReader(AbstractAsyncContextManager["StreamReader", None], AsyncItera
         if not self._has_seen_end:
             self._has_seen_end = True
             if (problem := self._ask.result().value) is not None:
-                raise ReplyNotSentError(f"the stream of {self._title} has ended early, because {problem}")
+                raise early_end_error(self._title, problem)
 
     def _close(self, refusal: str) -> None:
-        ask = self._ask
         self._stop_watching()
         self._refusal = refusal
         self._has_seen_end = True
-        if not ask.closed:
-            ask.give_up()
-        if ask.item_ask is not None:  # a shield around the ``yield`` would keep the cancellation out
-            ask.item_ask.fail(ActorStoppedError("the reader has left its block"))
-        ask.unread = ask.item_ask = None
+        self._ask.leave()
         self._parking.unpark()

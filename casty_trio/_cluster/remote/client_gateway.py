@@ -53,13 +53,14 @@ class ClientActorRef(WatchableRef[Any]):
         incarnation: the incarnation of the actor.
     """
 
-    __slots__ = ("_clients", "_incarnation", "client_path", "uid")
+    __slots__ = ("_clients", "_incarnation", "client_path", "last_size", "uid")
 
     def __init__(self, clients: ClientGateway, uid: int, path: str, incarnation: int) -> None:
         self._clients = clients
         self.client_path: str = path
         self._incarnation = incarnation
         self.uid: int = uid
+        self.last_size: int = 0
 
     @property
     def address(self) -> ActorAddress:
@@ -90,13 +91,20 @@ class ClientActorRef(WatchableRef[Any]):
     def _tracer(self) -> object:
         return self._clients.runtime.tracer
 
+    @property
+    def is_congested(self) -> bool:
+        connection = self._clients.connection_of(self.uid)
+        return connection is None or connection.link.is_congested
+
     def deliver(self, message: object, slot: ReplySlot | None) -> None:
         self._clients.runtime.check_thread()
         try:
             connection = self._connection()
             ask = connection.add_ask_to_client(slot) if slot is not None else 0
             budget = budget_of(slot, connection.runtime.clock()) if slot is not None else None
-            connection.link.write(FrameKind.ACTOR, self._body(connection, message, ask, budget))
+            frame = self._body(connection, message, ask, budget)
+            self.last_size = len(frame)
+            connection.link.write(FrameKind.ACTOR, frame)
         except (LinkClosedError, LinkFullError, PeerLimitError) as error:
             self._clients.runtime.dead_letter(message, self, str(error))
             if slot is not None:

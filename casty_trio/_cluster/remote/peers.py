@@ -91,7 +91,7 @@ class RemoteRef(WatchableRef[Any]):
         peer: the node of the actor.
     """
 
-    __slots__ = ("_address", "_path", "_peer", "_peers", "_target_uid", "_uid")
+    __slots__ = ("_address", "_path", "_peer", "_peers", "_target_uid", "_uid", "last_size")
 
     def __init__(self, peers: Peers, address: ActorAddress, peer: Peer) -> None:
         self._peers = peers
@@ -99,6 +99,7 @@ class RemoteRef(WatchableRef[Any]):
         self._peer = peer
         self._path = (address.path, address.incarnation)
         self._uid = address.uid
+        self.last_size: int = 0
         self._target_uid = 0 if address.incarnation else address.uid  # an incarnation exists in one process only
 
     def __repr__(self) -> str:
@@ -112,6 +113,10 @@ class RemoteRef(WatchableRef[Any]):
     def _tracer(self) -> object:
         return None if refs.is_reply(self._address.path) else self._peers.runtime.tracer
 
+    @property
+    def is_congested(self) -> bool:
+        return self._peer.connection is None or self._peer.connection.link.is_congested
+
     def deliver(self, message: object, slot: ReplySlot | None) -> None:
         peer = self._peer
         runtime = self._peers.runtime
@@ -122,6 +127,7 @@ class RemoteRef(WatchableRef[Any]):
             frame = messages.pack_actor(number, budget, self._path, name, body, self._target_uid)
             if slot is not None and slot.watched:
                 frame = messages.with_fields(FrameKind.ACTOR, frame, watch=True)
+            self.last_size = len(frame)
             peer.write(FrameKind.ACTOR, frame, self._uid, number)
         except (LinkFullError, LinkClosedError) as error:
             runtime.dead_letter(message, self, str(error))
@@ -736,11 +742,10 @@ class Peers:
         connection = peer.connection if peer is not None else None
         return connection if connection is not None and uid in (0, connection.link.peer.uid) else None
 
-    def has_relayed_asks(self, *, with_streams: bool) -> bool:
-        """Whether this node has forwarded an ask of a client or another node, and still has to pass the reply back."""
+    def relayed_asks(self) -> list[RemoteReplyRef]:
+        """The asks of clients and other nodes that this node has forwarded, and whose replies it still has to pass back."""
         asks = [slot for peer in self._by_address.values() for slot in peer.asks.values()]
-        relayed = (slot for slot in asks if isinstance(slot, RemoteReplyRef) and not slot.closed)
-        return any(with_streams or not slot.is_stream for slot in relayed)
+        return [slot for slot in asks if isinstance(slot, RemoteReplyRef) and not slot.closed]
 
     def leave(self) -> None:
         """Stop connecting to other nodes, because this node is leaving."""

@@ -131,6 +131,11 @@ class WriteQueue:
         return self._sealed_bytes + self._control_size
 
     @property
+    def is_congested(self) -> bool:
+        """Whether the queue is more than half full. The open chunk does not count, because sealing it would take time."""
+        return 2 * self._sealed_bytes > self._limit
+
+    @property
     def waiting(self) -> int:
         """The number of callers that wait for room."""
         return len(self._waiters)
