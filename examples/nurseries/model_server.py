@@ -11,6 +11,7 @@ import trio
 from casty_trio import Actor, ApplicationError, Behaviors, Call, ClusterClient, ClusteredActorSystem, ServiceKey, reentrant
 
 MAX_BATCH = 8
+BUFFERED_TOKENS = 256
 GATHER_SECONDS = 0.05
 PASS_SECONDS = 0.1
 WORDS = ["one", "two", "three", "four", "five", "six", "seven", "eight", "nine", "ten"]
@@ -41,13 +42,15 @@ class Model(Actor):
         self._batch_sizes: list[int] = []
         self.ctx.start_soon(self._run_batches)
 
-    @reentrant(limit=MAX_BATCH)  # further requests wait until one has ended
+    # Requests beyond the limit wait until one has ended. With the buffer, a request joins the next batch without
+    # waiting for its client.
+    @reentrant(limit=MAX_BATCH, buffer=BUFFERED_TOKENS)
     async def generate(self, word: str, length: int) -> AsyncIterator[str]:
         if word not in WORDS:
             raise UnknownWordError(f"{word!r} is not in the vocabulary")
         for _ in range(length):
             word = await self._next_word(word)
-            yield word  # a slow reader only misses some batches, and delays nobody
+            yield word  # waits only while the buffer is full, and delays no other request
 
     async def take_batch_sizes(self) -> list[int]:
         """Return the number of requests in each pass since the last call."""

@@ -5,7 +5,7 @@ import trio
 from trio.testing import MockClock
 
 from casty_trio import ActorSystem
-from examples.nurseries.model_server import MAX_BATCH, Model, UnknownWordError
+from examples.nurseries.model_server import BUFFERED_TOKENS, MAX_BATCH, Model, UnknownWordError
 
 pytestmark = pytest.mark.trio
 
@@ -29,6 +29,15 @@ async def test_work_ends_when_its_client_gives_up(actor_system: ActorSystem, aut
         await complete(actor_system, model, "one", 1000)
     await trio.sleep(60)
     assert await model.take_batch_sizes() == [1, 1]
+
+
+async def test_model_runs_ahead_of_a_slow_client_until_the_buffer_is_full(
+    actor_system: ActorSystem, autojump_clock: MockClock
+) -> None:
+    model = await actor_system.start(Model)
+    async with actor_system.stream(model.generate, "one", 1000):
+        await trio.sleep(600)
+        assert len(await model.take_batch_sizes()) == BUFFERED_TOKENS + 1  # the last token waits at its yield
 
 
 async def test_unknown_word_ends_only_its_request(actor_system: ActorSystem, autojump_clock: MockClock) -> None:

@@ -7,7 +7,7 @@ Never change the recording of a published release. A new folder in ``recordings`
 - ``handshake.txt``: the handshake of two nodes with a secret;
 - ``frames.txt``: the samples in `frames`;
 - ``calls.txt``: the connection of a client that calls an entity;
-- ``methods.txt``: that of a client that calls an `Actor`, and reads a stream;
+- ``methods.txt``: that of a client that calls an `Actor`, and reads streams without and with a buffer;
 - ``sqlite.sql`` and ``postgres.sql``: the store of a node that has run `fill`.
 """
 

@@ -199,14 +199,22 @@ class Till(Actor):
         for number in range(lines):
             yield f"line {number}"
 
+    @reentrant(buffer=4)
+    async def journal(self, lines: int) -> AsyncIterator[str]:
+        for number in range(lines):
+            yield f"sale {number}"
+
 
 def till(entity_id: str) -> Behavior[Call[Till]]:
     return Behaviors.of(Till)
 
 
 async def call_till(client: ClusterClient) -> None:
-    """Call a method of an `Actor`, and read a stream."""
+    """Call a method of an `Actor`, and read a stream without a buffer, and one with a buffer."""
     proxy = client.proxy(Till, client.entity_ref("tills", "one"))
     assert await proxy.price("tea", amount=2) == 6
     async with client.stream(proxy.receipt, 2) as lines:
         assert [line async for line in lines] == ["line 0", "line 1"]
+    # The third item is still unconfirmed when the generator ends, so the sender also reports that end.
+    async with client.stream(proxy.journal, 3) as lines:
+        assert [line async for line in lines] == ["sale 0", "sale 1", "sale 2"]

@@ -23,6 +23,18 @@ class Model(Actor):
     @reentrant(limit=1)  # type: ignore[type-var]  # pyright: ignore[reportArgumentType, reportUntypedFunctionDecorator] # not async
     def blocking(self) -> None: ...
 
+    @reentrant(buffer=256)
+    async def words(self, prompt: str) -> AsyncIterator[str]:
+        yield prompt
+
+    @reentrant(limit=1, buffer=256)
+    async def rows(self) -> AsyncGenerator[list[int]]:
+        yield [1]
+
+    @reentrant(buffer=256)  # type: ignore[type-var]  # pyright: ignore[reportArgumentType, reportUntypedFunctionDecorator] # no generator
+    async def count(self) -> int:
+        return 1
+
 
 async def calls(system: ActorSystem) -> None:
     model = await system.start(Model, call_timeout=5)
@@ -38,6 +50,14 @@ async def streams(system: ActorSystem, model: Model) -> None:
     system.stream(model.tokens, 7)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType] # no string
     system.stream(model.tokens)  # type: ignore[call-arg]  # pyright: ignore[reportCallIssue] # the argument is missing
     system.stream(model.embed, "dawn")  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType] # no generator
+
+
+async def buffered_streams(system: ActorSystem, model: Model) -> None:
+    async with system.stream(model.words, "dawn") as words:
+        assert_type(words, AsyncIterator[str])
+    async with system.stream(model.rows) as rows:
+        assert_type(await anext(rows), list[int])
+    system.stream(model.words, 7)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType] # no string
 
 
 async def clients(client: ClusterClient, sync_client: SyncClient, model: Model) -> str:
