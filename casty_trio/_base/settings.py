@@ -280,25 +280,40 @@ class ShardingSettings(SettingsSection):
     Attributes:
         retry: time after which messages between coordinator and regions are repeated if there is no reply.
         hand_off_timeout: longest time for which all messages of a moving shard are held. Then the move is cancelled, unless
-            the owner stops hosting the type.
+            the owner stops hosting the type. The default, None, is ``drain_timeout`` plus 5 s, and at least 15 s.
         drain_timeout: time that a rebalance waits for the open work in a shard. Then the shard stays, and its move is tried
             again later. A leaving node gives this time to awaited reentrant calls and streams, also those of singletons.
         leave_timeout: time that a leaving node has to move its shards. Open work is cancelled five seconds before its end,
-            or after four fifths of it if that is later. The default fits into the 30 s that Kubernetes gives a pod.
+            or after four fifths of it if that is later. The default, None, is ``drain_timeout`` plus 15 s, and at least
+            25 s, which fits into the 30 s that Kubernetes gives a pod.
         rebalance_interval: time between two calls of the allocation strategy, and the delay after a change of the members.
         buffer: maximum number of messages of one type that a node keeps while the owner of their shard is unknown, or while
             the ids of remembered entities are being stored. Further ones become dead letters.
     """
 
     retry: Interval = 0.5
-    hand_off_timeout: Interval = 15.0
+    hand_off_timeout: float | None = None
     drain_timeout: FiniteSeconds = 10.0
-    leave_timeout: FiniteSeconds = 25.0
+    leave_timeout: float | None = None
     rebalance_interval: Interval = 1.0
     buffer: PositiveInt = 10_000
 
     def __post_init__(self) -> None:
         check_fields(self)
+        check_seconds("ShardingSettings.hand_off_timeout", self.time_to_hand_off, positive=True, finite=True)
+        check_seconds("ShardingSettings.leave_timeout", self.time_to_leave, finite=True)
+
+    # The fields keep their None, so that a copy with another ``drain_timeout`` follows that value.
+
+    @property
+    def time_to_hand_off(self) -> float:
+        """``hand_off_timeout``, or its default."""
+        return max(self.drain_timeout + 5.0, 15.0) if self.hand_off_timeout is None else self.hand_off_timeout
+
+    @property
+    def time_to_leave(self) -> float:
+        """``leave_timeout``, or its default."""
+        return max(self.drain_timeout + 15.0, 25.0) if self.leave_timeout is None else self.leave_timeout
 
 
 @dataclass(frozen=True, slots=True)

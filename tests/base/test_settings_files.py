@@ -62,7 +62,22 @@ def test_documented_example_contains_all_keys_and_defaults() -> None:
     in_files = [each for each in KEYS if each != ("traces", "provider")]  # an object
     assert [(section, key) for section in values for key in values[section]] == in_files
     actors = ActorSettings(blocked_after=CLUSTERED_LIMIT)  # the default depends on the kind of system
-    assert load_settings(values) == replace(DEFAULTS, actors=actors)
+    sharding = DEFAULTS.sharding
+    sharding = replace(sharding, hand_off_timeout=sharding.time_to_hand_off, leave_timeout=sharding.time_to_leave)
+    assert load_settings(values) == replace(DEFAULTS, actors=actors, sharding=sharding)
+
+
+@pytest.mark.parametrize(
+    ("values", "expected"),
+    [
+        ({"drain_timeout": 60}, (65, 75)),
+        ({"drain_timeout": 1}, (15, 25)),
+        ({"drain_timeout": 60, "leave_timeout": 9}, (65, 9)),
+    ],
+)
+def test_timeouts_of_a_move_grow_with_drain_timeout_unless_given(values: dict[str, int], expected: tuple[int, int]) -> None:
+    sharding = load_settings({"sharding": values}).sharding
+    assert (sharding.time_to_hand_off, sharding.time_to_leave) == expected
 
 
 # --- Files ------------------------------------------------------------------------------------------------------------

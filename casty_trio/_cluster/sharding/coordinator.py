@@ -218,7 +218,7 @@ class AllocationStability:
 
         ``wants_more`` is True if ``strategy`` wants to move further shards, but these may not move yet.
         """
-        final_by = self.changed_at + self._settings.hand_off_timeout
+        final_by = self.changed_at + self._settings.time_to_hand_off
         # A strategy of the program may want moves for ever, so `is_final` does not wait for the end of its moves.
         self.is_final = not wants_more or not is_deterministic(strategy) or now >= final_by
         if not wants_more:
@@ -406,7 +406,7 @@ class ShardCoordinator:
             old = self.assignments[shard]
             may_stay = old.owner not in self._regions or self._regions[old.owner].report.hosts
             # A slow move, for example with a missing flush marker, is never forced: messages may still be on their way.
-            if may_stay and now >= since + self._settings.hand_off_timeout:
+            if may_stay and now >= since + self._settings.time_to_hand_off:
                 self._cancel_move(now, old)
         if now >= self._rebalance_at:
             self._rebalance_at = now + self._settings.rebalance_interval
@@ -808,7 +808,7 @@ class ShardCoordinator:
         if self._unassigned or any(self.assignments[shard].phase != AssignmentPhase.PREPARING for shard in self._pending):
             return
         if self._pending:  # some shards may always wait for their entities, so these moves count as wanted ones
-            self._stability.is_final = now >= self._stability.changed_at + self._settings.hand_off_timeout
+            self._stability.is_final = now >= self._stability.changed_at + self._settings.time_to_hand_off
             return
         if self._stability.has_waited(now) or (self._is_complete and not wants_more):
             self._stability.rebalanced(now, self._strategy, wants_more=wants_more)

@@ -300,7 +300,8 @@ class OutgoingHandOff:
     def add(self, shard: int, message: EntityMessage) -> None:
         """Keep an unhandled message of a leaving shard, to forward it to the new owner.
 
-        An ask from another node is not kept. It is returned to that node, which sends it again.
+        An ask from another node is not kept. It is returned to that node, which sends it again. So is the stream of a
+        client.
         """
         # The reply to a forwarded ask would have to pass through this node, which may be about to stop.
         slot = message[2]
