@@ -2,7 +2,8 @@
 
 python -m tests.tools.bench                                    casty_trio alone
 python -m tests.tools.bench --only 'local*' --baseline ../old  some programs, also with the package of another checkout
-python -m tests.tools.bench --peers --update-docs              all frameworks; writes figures.json, the tables and the charts
+python -m tests.tools.bench --peers --update-docs              all frameworks; writes the figures, the tables and the charts
+python -m tests.tools.bench --peers --only '*stream*' --update-docs    the same for the streams alone
 
 BENCH_LOOP=asyncio or BENCH_LOOP=uvloop selects another event loop than Trio.
 """
@@ -19,10 +20,10 @@ from fnmatch import fnmatch
 from functools import partial
 from pathlib import Path
 
-from tests.tools.bench.catalog import LOCAL_PEERS, OUR_PROGRAMS, PROGRAMS
+from tests.tools.bench.catalog import LOCAL_PEERS, OUR_PROGRAMS, PROGRAMS, STREAM_PROGRAMS
 from tests.tools.bench.machine import PACKAGES, installed, processor
 from tests.tools.bench.report import PAGE, README, as_text, updated
-from tests.tools.bench.results import PUBLISHED, Results, load, save
+from tests.tools.bench.results import PUBLISHED, PUBLISHED_STREAMS, Results, load, save
 from tests.tools.bench.runner import PACKAGE, ROOT, Run, best_of_core_counts, run_program, take_turns
 
 
@@ -34,14 +35,14 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--timeout", type=float, default=120, help="seconds for one run (default: 120)")
     parser.add_argument("--baseline", type=Path, metavar="FOLDER", help="another checkout to compare with")
     parser.add_argument("--json", type=Path, metavar="FILE", help="save each run here, and skip the runs that it has")
-    parser.add_argument("--update-docs", action="store_true", help="replace all figures of the documentation")
+    parser.add_argument("--update-docs", action="store_true", help="replace the figures of the documentation")
     options = parser.parse_args()
     known = PROGRAMS if options.peers else OUR_PROGRAMS
     options.programs = [program for program in known if fnmatch(program, options.only)]
     if not options.programs:
         parser.error(f"--only has to match one of: {', '.join(known)}")
-    if options.update_docs and options.programs != PROGRAMS:
-        parser.error("--update-docs needs all programs: use --peers, without --only")
+    if options.update_docs and options.programs not in (PROGRAMS, STREAM_PROGRAMS):
+        parser.error("--update-docs needs all programs or all streams: use --peers, alone or with --only '*stream*'")
     if options.baseline and not (options.baseline / PACKAGE / "__init__.py").exists():
         parser.error(f"{options.baseline} is no checkout of {PACKAGE}")
     return options
@@ -66,11 +67,17 @@ def open_results(path: Path | None, rounds: int) -> Results:
     return results
 
 
-def publish(results: Results) -> None:
-    save(results, PUBLISHED)
+def publish(results: Results, programs: list[str]) -> None:
+    """Replace each published measurement that ``programs`` has repeated, and write the pages."""
+    others = [program for program in programs if program not in STREAM_PROGRAMS]
+    for path, names in ((PUBLISHED, others), (PUBLISHED_STREAMS, STREAM_PROGRAMS)):
+        if names:
+            save(replace(results, runs={name: runs for name, runs in results.runs.items() if name in names}), path)
     for page in (README, PAGE):
-        page.write_text(updated(page, results), encoding="utf-8")
-    runpy.run_module("tests.tools.pictures")
+        page.write_text(updated(page, load(PUBLISHED), load(PUBLISHED_STREAMS)), encoding="utf-8")
+    # No chart shows streams.
+    if others:
+        runpy.run_module("tests.tools.pictures")
 
 
 def main() -> None:
@@ -90,7 +97,7 @@ def main() -> None:
     print(as_text(results))
     complete = {program: runs for program, runs in results.runs.items() if len(runs) == options.rounds}
     if options.update_docs:
-        publish(replace(results, runs=complete))
+        publish(replace(results, runs=complete), options.programs)
     if failed := [program for program in programs if program not in complete]:
         sys.exit(f"failed: {', '.join(failed)}")
 

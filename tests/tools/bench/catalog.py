@@ -31,8 +31,16 @@ METHODS = {
     "xoscar": "xoscar_actors local",
 }
 REMOTE_METHODS = {OURS: "methods remote", "xoscar": "xoscar_actors remote", "Ray": "calls_ray"}
-STREAMS = {OURS: "streams local", "xoscar": "xoscar_actors local"}
-REMOTE_STREAMS = {OURS: "streams remote", "xoscar": "xoscar_actors remote", "tractor": "tractor_stream"}
+LOCAL_STREAMS = {OURS: "streams local", "xoscar": "xoscar_stream local"}
+DIRECT_STREAMS = {
+    OURS: "streams direct",
+    "xoscar": "xoscar_stream direct",
+    "tractor": "tractor_stream direct",
+    "grpc.aio": "grpc_stream direct",
+}
+DELAYED_STREAMS = {OURS: "streams delayed", "tractor": "tractor_stream delayed", "grpc.aio": "grpc_stream delayed"}
+DIRECT_BUFFERED = DIRECT_STREAMS | {OURS: "buffered_stream direct"}
+REENTRANT = {OURS: "reentrant_calls"}
 SAVINA = {OURS: "savina casty_trio plain", "bare Trio": "savina trio plain", "pykka": "savina pykka plain"}
 SAVINA_AWAIT = {column: program.replace("plain", "await") for column, program in SAVINA.items()}
 CALLS = {
@@ -51,6 +59,15 @@ UNEVEN = {name: f"queues {name.lower()} uneven" for name in (OURS, "Celery")}
 SPAWNING = {OURS: "local actors plain"}
 MONITORED = {OURS: "monitored_calls"}
 
+STREAM_ROWS = (
+    Row("In one process", "items_per_s", LOCAL_STREAMS),
+    Row("... with `buffer=256`", "items_per_s", LOCAL_STREAMS | {OURS: "buffered_stream local"}),
+    Row("Between processes", "items_per_s", DIRECT_STREAMS),
+    Row("... with `buffer=256`", "items_per_s", DIRECT_BUFFERED),
+    Row("With a round trip of 20 ms", "items_per_s", DELAYED_STREAMS),
+    Row("... with `buffer=256`", "items_per_s", DELAYED_STREAMS | {OURS: "buffered_stream delayed"}),
+)
+
 TABLES: Mapping[str, Sequence[Row]] = {
     "Method calls per second": (
         Row("Awaited, in one process", "ask_per_s", METHODS),
@@ -58,11 +75,10 @@ TABLES: Mapping[str, Sequence[Row]] = {
         Row("Between processes, 64 callers", "ask_64_per_s", REMOTE_METHODS),
         Row("... one caller", "ask_per_s", REMOTE_METHODS),
     ),
-    "Streams and reentrant calls": (
-        Row("Items per second in one process", "items_per_s", STREAMS),
-        Row("... between processes", "items_per_s", REMOTE_STREAMS),
-        Row("Time of a reentrant call, in ordinary calls", "reentrant_times", {OURS: STREAMS[OURS]}),
-        Row("20 000 told calls behind a `limit`, in MiB", "waiting_mib", {OURS: STREAMS[OURS]}),
+    "Items of one stream per second": STREAM_ROWS,
+    "Reentrant calls": (
+        Row("Time of a reentrant call, in ordinary calls", "reentrant_times", REENTRANT),
+        Row("20 000 told calls behind a `limit`, in MiB", "waiting_mib", REENTRANT),
     ),
     "Actors in memory": (
         Row("Tells per second in one process", "tell_per_s", LOCAL),
@@ -126,7 +142,7 @@ TABLES: Mapping[str, Sequence[Row]] = {
 SUMMARY = (
     Row("Method calls in one process", "ask_per_s", METHODS),
     Row("Method calls over TCP, 64 callers", "ask_64_per_s", REMOTE_METHODS),
-    Row("Items of one stream over TCP", "items_per_s", REMOTE_STREAMS),
+    Row("Items of one stream over TCP, with `buffer=256`", "items_per_s", DIRECT_BUFFERED),
     Row("Tells in one process, plain handler", "tell_per_s", LOCAL),
     Row("Asks in one process, async handler", "ask_per_s", LOCAL_ASYNC),
     Row("Hops in a ring, handlers with `await`", "ring_per_s", SAVINA_AWAIT),
@@ -140,6 +156,9 @@ SUMMARY = (
 ROWS = [row for rows in TABLES.values() for row in rows]
 PROGRAMS = list(dict.fromkeys(program for row in ROWS for program in row.programs.values()))
 """In the order of their turns. Compared programs are close together, so that a slow minute affects them alike."""
+STREAM_PROGRAMS = [program for program in PROGRAMS if any(program in row.programs.values() for row in STREAM_ROWS)]
+"""Their figures have their own file and conditions, so they can be published without a run of all frameworks."""
 OUR_PROGRAMS = list(dict.fromkeys(row.programs[OURS] for row in ROWS))
-LOCAL_PEERS = {each for programs in (LOCAL, METHODS, SAVINA, SAVINA_AWAIT) for each in programs.values()} - {*OUR_PROGRAMS}
+LOCAL_COLUMNS = (LOCAL, METHODS, LOCAL_STREAMS, SAVINA, SAVINA_AWAIT)
+LOCAL_PEERS = {each for programs in LOCAL_COLUMNS for each in programs.values()} - {*OUR_PROGRAMS}
 """They run on one core and on all, and the better rate counts. Threads of Python switch much faster on one core."""

@@ -12,7 +12,7 @@ from pathlib import Path
 
 PACKAGES = (
     *("casty-trio", "trio", "anyio", "msgspec", "uvloop"),
-    *("pykka", "xoscar", "casty", "restate-sdk", "dbos", "temporalio", "ray"),
+    *("pykka", "xoscar", "grpcio", "casty", "restate-sdk", "dbos", "temporalio", "ray"),
     *("celery", "procrastinate", "pgqueuer"),
 )
 

@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from statistics import median
 
@@ -60,22 +61,29 @@ def markdown(lines: Sequence[Sequence[str]]) -> str:
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
 
-def parts(page: Path, results: Results) -> dict[str, str]:
-    """The generated texts of `README` or `PAGE`, by name."""
+def parts(page: Path, others: Results, streams: Results) -> dict[str, str]:
+    """The generated texts of `README` or `PAGE`, by name. The streams have their own measurement."""
+    results = replace(others, runs=others.runs | streams.runs)
+    for_streams = f"For streams, {streams.conditions[:1].lower()}{streams.conditions[1:]}"
     if page == README:
-        return {"comparison": f"{summary(SUMMARY, results)}\n\n{results.conditions}"}
+        # The length of the README is limited, so each measurement gets one line.
+        conditions = "\n".join(text.replace("\n", " ") for text in (others.conditions, for_streams))
+        return {"comparison": f"{summary(SUMMARY, results)}\n\n{conditions}"}
     texts = {title: table(title, rows, results, ranges=True) for title, rows in TABLES.items()}
-    return texts | {"conditions": f"{results.conditions}\nThe packages were {results.versions}."}
+    return texts | {
+        "conditions": f"{others.conditions}\nThe packages were {others.versions}.",
+        "conditions of streams": f"{for_streams}\nThe packages were {streams.versions}.",
+    }
 
 
-def updated(page: Path, results: Results) -> str:
+def updated(page: Path, others: Results, streams: Results) -> str:
     """The text of a page with these figures.
 
     Raises:
         ValueError: the page has no place for one of its parts.
     """
     text = page.read_text(encoding="utf-8")
-    for name, part in parts(page, results).items():
+    for name, part in parts(page, others, streams).items():
         start = f"<!-- figures: {name} -->"
         place = re.search(f"{re.escape(start)}(.*?){re.escape(END)}", text, re.DOTALL)
         if place is None:

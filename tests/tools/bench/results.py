@@ -8,6 +8,7 @@ import msgspec
 from tests.tools.bench.catalog import Row
 
 PUBLISHED = Path(__file__).with_name("figures.json")
+PUBLISHED_STREAMS = Path(__file__).with_name("stream_figures.json")
 
 
 @dataclass(frozen=True)

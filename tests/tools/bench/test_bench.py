@@ -2,30 +2,52 @@
 
 import os
 import sys
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
 from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
 import trio
 
-from tests.tools.bench.catalog import OURS, PROGRAMS, ROWS, SUMMARY, Row
+from tests.tools.bench.catalog import OURS, PROGRAMS, ROWS, STREAM_PROGRAMS, SUMMARY, Row
+from tests.tools.bench.programs.reading import check_items
 from tests.tools.bench.programs.savina.frameworks import FRAMEWORKS
 from tests.tools.bench.programs.savina.patterns import SIZES, Pattern, Spawn, Tell, ring
 from tests.tools.bench.report import DASH, PAGE, README, summary, table, updated
-from tests.tools.bench.results import PUBLISHED, Results, load, save
+from tests.tools.bench.results import PUBLISHED, PUBLISHED_STREAMS, Results, load, save
 from tests.tools.bench.runner import ProgramError, best_of_core_counts, take_turns
 
 
 @pytest.mark.parametrize("page", [README, PAGE], ids=lambda page: page.name)
 def test_page_agrees_with_the_published_figures(page: Path) -> None:
-    assert page.read_text(encoding="utf-8") == updated(page, load(PUBLISHED))
+    assert page.read_text(encoding="utf-8") == updated(page, load(PUBLISHED), load(PUBLISHED_STREAMS))
 
 
 def test_page_without_a_place_for_a_table_is_refused(tmp_path: Path) -> None:
     page = tmp_path / "page.md"
     page.touch()
     with pytest.raises(ValueError, match="add the lines"):
-        updated(page, Results("", ""))
+        updated(page, Results("", ""), Results("", ""))
+
+
+def test_one_pattern_selects_exactly_the_programs_of_the_streams() -> None:
+    assert [program for program in PROGRAMS if "stream" in program] == STREAM_PROGRAMS
+
+
+@pytest.mark.parametrize("numbers", [[0, 1], [0, 1, 2, 3], [0, 2, 1]], ids=["short", "long", "out of order"])
+def test_reader_refuses_a_wrong_stream(numbers: list[int]) -> None:
+    async def items() -> AsyncGenerator[int, None]:
+        for number in numbers:
+            yield number
+
+    async def read() -> None:
+        stream = items()
+        async with aclosing(stream):
+            await check_items(stream, 3)
+
+    with pytest.raises(AssertionError):
+        trio.run(read)
 
 
 def test_each_program_exists() -> None:

@@ -8,14 +8,12 @@ A call to an actor of the same process runs its method in the caller's task, wit
 import asyncio
 import importlib
 import sys
-from collections.abc import AsyncIterator
 from typing import Any, NamedTuple
 
 from tests.tools.bench.programs.measuring import (
     ASKS,
     CALLERS,
     CALLS,
-    ITEMS,
     PEER_REMOTE_ASKS,
     PEER_REMOTE_CALLS,
     PEER_REMOTE_TELLS,
@@ -54,11 +52,6 @@ class Counter(xoscar.Actor):  # type: ignore[misc] # the base class is Any
     def get(self) -> int:
         return self.total
 
-    @xoscar.generator  # type: ignore[untyped-decorator] # the module is Any
-    async def count(self, end: int) -> AsyncIterator[int]:
-        for number in range(end):
-            yield number
-
 
 async def measure(address: str, counts: Counts) -> None:
     result: Result = {}
@@ -71,9 +64,6 @@ async def measure(address: str, counts: Counts) -> None:
             await one.get()
     await callers(many, counts.calls, result)
     await tells(one, counts.tells, result)
-    for end in (WARM_UP, ITEMS):
-        with timed(result, "items_per_s", end):
-            check(len([item async for item in await one.count(end)]), end)
     print_result(result)
 
 
