@@ -1,15 +1,15 @@
 """Lets a generator with a ``buffer`` run ahead of its reader. It is a sliding window, as in TCP and HTTP/2.
 
-Each item is a numbered tell. Now and then, the sender asks the reader for a *receipt*: "I have sent 128 items so far. Reply
-when you want the next one." An item is *unconfirmed* until a receipt covers it, and the generator waits at its ``yield``
-while too much is unconfirmed. With ``buffer=4``:
+Each item is a numbered tell. Now and then, the sender also sends a *receipt*, which is an ask: "I have sent 128 items so far.
+Reply when you want the next one." Items are *unconfirmed* until that reply arrives, and the generator waits at its ``yield``
+while too much is unconfirmed. With ``buffer=4``, it passes four of them, and waits at the fifth:
 
 ```text
 reader                          sender                      unconfirmed items
    <---- items 1, 2 ----------                              2
-   <---- ask: 2 --------------  after half of the window
+   <---- receipt 2 -----------  after half of the window
    <---- items 3, 4 ----------                              4
-   <---- ask: 4 --------------
+   <---- receipt 4 -----------
    <---- item 5 --------------  the generator waits         5
    ----- reply to 2 --------->  the generator continues     3
 ```
@@ -82,7 +82,8 @@ class BufferedSender:
         self._unasked_bytes = 0
         self._receipts: dict[int, Receipt] = {}  # the open ones, by `id`, because refs compare by address
         self._timer: ScheduledCall | None = None
-        self._parking = runtime.loop.new_parking()  # the task of the stream waits here for the end of a receipt
+        # The task of the stream sleeps here until a receipt ends, as in a `trio.lowlevel.ParkingLot`.
+        self._parking = runtime.loop.new_parking()
         self._turn_ends = -math.inf
 
     async def send(self, item: object) -> None:
@@ -94,7 +95,7 @@ class BufferedSender:
         if self.error is not None:  # a shield around the ``yield`` has kept the cancellation out
             raise self.error
         self._reader.deliver(self._item_class(item, self._sent + 1), None)
-        size = max(self._reader.last_size, MIN_ITEM_BYTES)
+        size = max(self._reader.last_size, MIN_ITEM_BYTES)  # `deliver` has just encoded the item, and kept its size
         self._sent += 1
         self._unconfirmed_items += 1
         self._unconfirmed_bytes += size
@@ -107,6 +108,7 @@ class BufferedSender:
         elif self._timer is None:
             self._timer = self._runtime.call_later(RECEIPT_DELAY, self._ask_for_receipt)
 
+        # A receipt that fails also ends this wait: it cancels `scope`, and its items no longer count.
         while self._unconfirmed_items > self._buffer or self._unconfirmed_bytes > WINDOW_BYTES:
             await self._parking.park()
         if self._reader.is_congested:
@@ -114,6 +116,7 @@ class BufferedSender:
             await self.flush()
         if self._runtime.clock() >= self._turn_ends:
             # A generator without ``await`` would otherwise keep all other tasks waiting, also the one that writes its items.
+            # A checkpoint for each item would take longer than the item, so there is one in each millisecond.
             await self._runtime.loop.checkpoint()
             self._turn_ends = self._runtime.clock() + TURN
 

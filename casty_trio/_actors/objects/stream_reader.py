@@ -194,10 +194,11 @@ class StreamAsk(AskSlot):
 class ReaderRef(AskableRef[Any]):
     """The ref to which a generator sends its items. ``number`` is the random number of the `StreamAsk`.
 
-    A connection creates one for each message that it receives, and sets `last_size` to the size of that message.
+    A connection creates one for each message that it receives, with the ``size`` of that message in bytes.
     """
 
-    def __init__(self, runtime: BaseRuntime, number: int) -> None:
+    def __init__(self, runtime: BaseRuntime, number: int, size: int = 0) -> None:
+        self._size = size
         self._runtime = runtime
         self._number = number
 
@@ -207,7 +208,7 @@ class ReaderRef(AskableRef[Any]):
 
     def deliver(self, message: object, slot: ReplySlot | None) -> None:
         ask = self._runtime.find_ask(self._number)
-        if not (isinstance(ask, StreamAsk) and ask.receive(message, slot, self.last_size)) and slot is not None:
+        if not (isinstance(ask, StreamAsk) and ask.receive(message, slot, self._size)) and slot is not None:
             self._runtime.dead_letter(message, self, "no stream waits for this item", late=True)
             slot.fail(ActorStoppedError("no stream waits for this item"))
 
