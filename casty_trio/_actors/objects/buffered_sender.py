@@ -1,6 +1,6 @@
 """Lets a generator with a ``buffer`` run ahead of its reader. It is a sliding window, as in TCP and HTTP/2.
 
-Each item is a numbered tell. Now and then, the sender also sends a *receipt*, which is an ask: "I have sent 128 items so far.
+Each item is a numbered tell. Now and then, the sender adds a *receipt*, which is an ask: "I have sent 128 items so far.
 Reply when you want the next one." Items are *unconfirmed* until that reply arrives, and the generator waits at its ``yield``
 while too much is unconfirmed. With ``buffer=4``, it passes four of them, and waits at the fifth:
 
