@@ -311,6 +311,11 @@ class ShardingSettings(SettingsSection):
         return max(self.drain_timeout + 5.0, 15.0) if self.hand_off_timeout is None else self.hand_off_timeout
 
     @property
+    def time_to_settle(self) -> float:
+        """Seconds for which ``wait_for`` waits for busy shards. A long ``drain_timeout`` must not make it time out."""
+        return 15.0 if self.hand_off_timeout is None else self.hand_off_timeout
+
+    @property
     def time_to_leave(self) -> float:
         """``leave_timeout``, or its default."""
         return max(self.drain_timeout + 15.0, 25.0) if self.leave_timeout is None else self.leave_timeout

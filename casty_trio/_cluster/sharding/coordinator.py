@@ -218,7 +218,7 @@ class AllocationStability:
 
         ``wants_more`` is True if ``strategy`` wants to move further shards, but these may not move yet.
         """
-        final_by = self.changed_at + self._settings.time_to_hand_off
+        final_by = self.changed_at + self._settings.time_to_settle
         # A strategy of the program may want moves for ever, so `is_final` does not wait for the end of its moves.
         self.is_final = not wants_more or not is_deterministic(strategy) or now >= final_by
         if not wants_more:
@@ -808,7 +808,7 @@ class ShardCoordinator:
         if self._unassigned or any(self.assignments[shard].phase != AssignmentPhase.PREPARING for shard in self._pending):
             return
         if self._pending:  # some shards may always wait for their entities, so these moves count as wanted ones
-            self._stability.is_final = now >= self._stability.changed_at + self._settings.time_to_hand_off
+            self._stability.is_final = now >= self._stability.changed_at + self._settings.time_to_settle
             return
         if self._stability.has_waited(now) or (self._is_complete and not wants_more):
             self._stability.rebalanced(now, self._strategy, wants_more=wants_more)
