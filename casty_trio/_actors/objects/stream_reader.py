@@ -77,15 +77,17 @@ class StreamAsk(AskSlot):
 
     Attributes:
         unread: the messages with the items that the reader has not taken yet, each with its size in bytes.
+        taken: the number of items that the reader has taken.
     """
 
     def __init__(self, runtime: BaseRuntime, target: object, call_class: type[MethodCall], start_timeout: float) -> None:
         super().__init__(runtime, target, math.inf, runtime.clock())
         self.may_call = False
         self.unread: deque[tuple[Any, int]] = deque()
+        self.taken: int = 0
         self._unread_bytes = 0
         self._received = 0
-        self._confirmed: float = 0  # the reader has requested the item after so many items
+        self._confirmed: float = 0
         self._sender_asks: deque[tuple[int, ReplySlot]] = deque()  # each with the number of items that came before its reply
         self._call_class = call_class
         self._timeout = start_timeout
@@ -116,21 +118,18 @@ class StreamAsk(AskSlot):
         """Take a message of the sender, which had ``size`` bytes on the wire. Returns False if it is refused."""
         self._start_timer.close()
         if type(message) is self._call_class.item_class:
-            # An item that comes with an ask needs no number: its sender learns of a loss.
-            is_taken = self._is_next(message.number) if slot is None else not self._sender_asks
-            is_taken = is_taken and self._add_item(message, max(size, MIN_ITEM_BYTES))
-        elif type(message) is int and slot is not None:
-            is_repeated = bool(self._sender_asks) and self._sender_asks[-1][0] == message
-            is_taken = not is_repeated and self._is_next(message + 1)
-        else:
-            if message is ENDED:
-                self._confirmed = math.inf
-                self._reply_to_sender()
-            return slot is None
-        if is_taken and slot is not None:
-            self._sender_asks.append((self._received, slot))
-            self._reply_to_sender()
-        return is_taken
+            # An item that comes with an ask needs no number, because its sender learns of a loss.
+            is_expected = self._is_next(message.number) if slot is None else not self._sender_asks
+            return is_expected and self._add_item(message, slot, size if size > MIN_ITEM_BYTES else MIN_ITEM_BYTES)
+        if type(message) is int and slot is not None:  # a receipt, with the number of items that were sent before it
+            is_repeated = self._sender_asks and self._sender_asks[-1][0] == message
+            if is_repeated or not self._is_next(message + 1):
+                return False
+            self._sender_asks.append((message, slot))
+        elif slot is not None:
+            return False
+        self.confirm(math.inf if message is ENDED else 0)
+        return True
 
     def _is_next(self, number: int) -> bool:
         """Whether ``number`` is that of the next item. If not, this ends the stream."""
@@ -138,7 +137,7 @@ class StreamAsk(AskSlot):
             self._end_early(f"item {self._received + 1} was lost or refused on its way: see the log of each process")
         return not self.closed
 
-    def _add_item(self, message: object, size: int) -> bool:
+    def _add_item(self, message: object, slot: ReplySlot | None, size: int) -> bool:
         assert self._parking is not None  # the ask is open
         if self._unread_bytes > MAX_UNREAD_BYTES:
             self._end_early("its sender has sent more items than a buffer can hold")
@@ -146,7 +145,9 @@ class StreamAsk(AskSlot):
         self.unread.append((message if self.copy_reply is None else self.copy_reply(message), size))
         self._unread_bytes += size
         self._received += 1
-        if self.asker is not None:
+        if slot is not None:
+            self._sender_asks.append((self._received, slot))
+        if slot is None and self.asker is not None:
             # The wait of the reader is over, although its task has not continued yet. A generator that runs ahead may call
             # the reader's actor before that, and must not be refused as a circle.
             self.asker.asks.pop(id(self), None)
@@ -159,14 +160,13 @@ class StreamAsk(AskSlot):
     def take_item(self) -> Any:
         message, size = self.unread.popleft()
         self._unread_bytes -= size
+        self.taken += 1
         return message.value
 
-    def request_item(self) -> None:
-        """Confirm the items that the reader has taken, because it wants the next one."""
-        self._confirmed = max(self._confirmed, self._received - len(self.unread))
-        self._reply_to_sender()
-
-    def _reply_to_sender(self) -> None:
+    def confirm(self, count: float) -> None:
+        """Confirm the first ``count`` items: reply to the sender's asks for them, also to those that arrive later."""
+        if count > self._confirmed:
+            self._confirmed = count
         while self._sender_asks and self._sender_asks[0][0] <= self._confirmed and not self.closed:
             _, slot = self._sender_asks.popleft()
             if not slot.closed:
@@ -275,7 +275,7 @@ class StreamReader(AbstractAsyncContextManager["StreamReader", None], AsyncItera
         self._check_open()
         if self._is_reading:
             raise UsageError(f"another task is reading this stream of {self._title}: give each task its own stream")
-        ask.request_item()
+        ask.confirm(ask.taken)  # not earlier, because the generator may have lent the previous item
         self._is_reading = True
         try:
             if not (ask.unread or ask.closed):
