@@ -217,6 +217,41 @@ def test_tells_keep_their_order_when_the_contact_leaves(with_streams: bool) -> N
     run(scenario)
 
 
+def test_tells_that_wait_for_the_next_contact_are_not_dropped() -> None:
+    """K1: more of them wait than `ClientSettings.buffer` would take."""
+
+    async def scenario(cluster: Cluster) -> None:
+        entity_id = (await cluster.ids_on("n1"))[0]
+        for source, target in itertools.permutations(NAMES, 2):
+            cluster.delay(source, target, 0.15)
+        for number in range(3000):
+            cluster.client.tell(cluster.log(entity_id).add, number)
+            if number == 100:
+                cluster.leaves["n1"].set()
+            if number % 20 == 0:
+                await trio.sleep(0.02)
+        await trio.sleep(5)
+        assert [number for _, number in HANDLED] == list(range(3000))
+
+    run(scenario)
+
+
+def test_tells_do_not_keep_the_streams_of_a_moved_shard_waiting_for_the_leaving_contact() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        slow, moved, *_ = await cluster.ids_on("n1")
+        async with trio.open_nursery() as readers:
+            readers.start_soon(cluster.read, slow, 9)
+            await trio.sleep(0.5)
+            cluster.leaves["n1"].set()
+            for step in range(40):
+                cluster.client.tell(cluster.log(moved).add, 0)
+                if step == 5:
+                    readers.start_soon(cluster.read, moved, 1, 0, 3)
+                await trio.sleep(0.2)
+
+    run(scenario)
+
+
 class Traffic:
     """Sends numbered tells, calls and streams. Each actor gets its own mix, at its own pace."""
 
@@ -248,9 +283,12 @@ class Traffic:
             await self._cluster.read(entity_id, self._rng.randrange(4), number)
 
 
-@pytest.mark.parametrize("seed", long_after(2, range(200)))
+@pytest.mark.parametrize("seed", long_after(2, [59, 0, *range(1, 59), *range(60, 200)]))
 def test_no_message_overtakes_or_is_handled_twice_in_many_seeds(seed: int) -> None:
-    """K1, L28: the contact and another host leave and join again. The links between nodes take up to 300 ms."""
+    """K1, L28: the contact and another host leave and join again. The links between nodes take up to 300 ms.
+
+    In seed 59, a shard moves while it has a call that the contact has passed on, and later tells.
+    """
     rng = random.Random(seed)
     ids = [str(number) for number in range(4)]
 

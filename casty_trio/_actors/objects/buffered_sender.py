@@ -24,7 +24,7 @@ import math
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
-from casty_trio._actors.asks.ask import TURN, AskSlot
+from casty_trio._actors.asks.ask import AskSlot
 from casty_trio._actors.objects.stream_reader import ENDED, MIN_ITEM_BYTES, WINDOW_BYTES
 from casty_trio._base.event_loop import StopScope
 
@@ -84,7 +84,6 @@ class BufferedSender:
         self._timer: ScheduledCall | None = None
         # The task of the stream sleeps here until a receipt ends, as in a `trio.lowlevel.ParkingLot`.
         self._parking = runtime.loop.new_parking()
-        self._turn_ends = -math.inf
 
     async def send(self, item: object) -> None:
         """Send an item, and wait until the generator may continue.
@@ -114,11 +113,8 @@ class BufferedSender:
         if self._reader.is_congested:
             # The windows of many streams together would overflow the connection. So each one moves item by item for now.
             await self.flush()
-        if self._runtime.clock() >= self._turn_ends:
-            # A generator without ``await`` would otherwise keep all other tasks waiting, also the one that writes its items.
-            # A checkpoint for each item would take longer than the item, so there is one in each millisecond.
-            await self._runtime.loop.checkpoint()
-            self._turn_ends = self._runtime.clock() + TURN
+        # A generator without ``await`` would otherwise keep all other tasks waiting, also the one that writes its items.
+        await self._runtime.checkpoint_if_due()
 
     async def flush(self, *, is_complete: bool = False) -> None:
         """Wait until all items are confirmed, or a receipt has failed.

@@ -26,7 +26,7 @@ from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from casty_trio._actors.actor_task import running_task
-from casty_trio._actors.asks.ask import TURN, AskSlot
+from casty_trio._actors.asks.ask import AskSlot
 from casty_trio._actors.asks.deadlock_detection import refuse_circular_read
 from casty_trio._actors.refs import AskableRef, ReplySlot
 from casty_trio._base.event_loop import Parking
@@ -209,7 +209,7 @@ class ReaderRef(AskableRef[Any]):
     def deliver(self, message: object, slot: ReplySlot | None) -> None:
         ask = self._runtime.find_ask(self._number)
         if not (isinstance(ask, StreamAsk) and ask.receive(message, slot, self._size)) and slot is not None:
-            self._runtime.dead_letter(message, self, "no stream waits for this item", late=True)
+            # This is no dead letter: a reader may leave at any time, and its stream reports every other loss.
             slot.fail(ActorStoppedError("no stream waits for this item"))
 
 
@@ -236,7 +236,6 @@ class StreamReader(AbstractAsyncContextManager["StreamReader", None], AsyncItera
         self._refusal = "is not open: read it inside 'async with system.stream(...) as items'"  # empty if `anext` may run
         self._has_seen_end = False
         self._is_reading = False
-        self._turn_ends = -math.inf
 
     async def __aenter__(self) -> Self:
         runtime = self._runtime
@@ -278,14 +277,8 @@ class StreamReader(AbstractAsyncContextManager["StreamReader", None], AsyncItera
         ask.confirm(ask.taken)  # not earlier, because the generator may have lent the previous item
         self._is_reading = True
         try:
-            if not (ask.unread or ask.closed):
-                await ask.wait()
-            elif ask.unread and self._runtime.clock() < self._turn_ends:
-                # A task switch would cost several times as much as the rest of a buffered item.
-                await self._runtime.loop.checkpoint_if_cancelled()
-            else:
-                await self._runtime.loop.checkpoint()
-                self._turn_ends = self._runtime.clock() + TURN
+            # A task switch would cost several times as much as the rest of a buffered item.
+            await (self._runtime.checkpoint_if_due() if ask.unread or ask.closed else ask.wait())
         finally:
             self._is_reading = False
         self._check_open()

@@ -14,6 +14,7 @@ from typing import Any, Final
 from anyio.lowlevel import checkpoint
 
 from casty_trio._actors.asks.ask import budget_of
+from casty_trio._actors.objects.stream_reader import READER_PATH
 from casty_trio._actors.refs import ReplySlot, WatchableRef, Watcher
 from casty_trio._actors.runtime import ActorRuntime
 from casty_trio._base.deadlines import ScheduledCall
@@ -37,6 +38,9 @@ ABSENT_FOR: Final = 5.0
 
 CLIENT_ACTOR_PATH: Final = re.compile(r"/\$guests/([0-9]{1,19})(/[^/]{1,255})")
 """The path of a client's actor on its gateway: the uid of the client, and the path in the client."""
+
+NO_DEAD_LETTERS: Final = (messages.WATCH_PATH, READER_PATH)
+"""The paths whose unsent frames are no loss to report: a watch is sent again, and a stream ends with an error."""
 
 NIL: Final = b"\xc0"
 
@@ -239,7 +243,7 @@ class ClientGateway:
         reason = "the connection to its client ended before it was sent"
         for kind, body in link.take_unsent():
             frame = messages.unpack_actor(body) if kind == FrameKind.ACTOR else None
-            if frame is not None and frame.name != messages.FAILED and not frame.path.startswith(messages.WATCH_PATH):
+            if frame is not None and frame.name != messages.FAILED and not frame.path.startswith(NO_DEAD_LETTERS):
                 ref = ClientActorRef(self, peer.uid, frame.path, frame.incarnation)
                 self.runtime.dead_letter(read_undelivered(self.runtime, connection.codec, frame), ref, reason)
 

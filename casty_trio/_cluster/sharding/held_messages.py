@@ -26,9 +26,11 @@ from casty_trio._actors.mailbox.message_size import MessageLoad
 from casty_trio._actors.refs import AskedMessage, ReplySlot
 from casty_trio._base.errors import LinkClosedError, LinkFullError
 from casty_trio._base.failures import ShardMovedError
+from casty_trio._base.refs.traced_message import bare_message
 from casty_trio._cluster.membership.service import ClusterService
 from casty_trio._cluster.sharding.messages import Epoch, ForwardedMessage, HandOffComplete
 from casty_trio._wire.serialization.encoded_message import EncodedMessage
+from casty_trio._wire.serialization.types.method_calls import MethodCall, methods_of
 from casty_trio._wire.transport.frames import FrameKind
 from casty_trio._wire.transport.messages import RoomQuery, pack
 from casty_trio.errors import AskError, EncodeError, NotJoinedError, WaitedFor
@@ -274,6 +276,18 @@ class IncomingHandOff:
         return [message for message in messages if message is not None]
 
 
+def _keeps_its_place(message: EntityMessage) -> bool:
+    """Whether a message is a client's call of an ordinary method, which the client's later messages must not overtake (K1).
+
+    If it were returned to the client's contact, it could reach the new owner after them. A reentrant call may take long,
+    and a move lets other calls overtake it anyway (L28).
+    """
+    _, content, slot = message
+    call = bare_message(content)
+    is_of_client = slot is not None and slot.ask_id is not None and slot.ask_id[1] == 0
+    return is_of_client and isinstance(call, MethodCall) and call.signature.name not in methods_of(call.owner).limits
+
+
 class OutgoingHandOff:
     """The messages that the entities of leaving shards have not handled. Sends them to the new owners.
 
@@ -300,12 +314,12 @@ class OutgoingHandOff:
     def add(self, shard: int, message: EntityMessage) -> None:
         """Keep an unhandled message of a leaving shard, to forward it to the new owner.
 
-        An ask from another node is not kept. It is returned to that node, which sends it again. So is the stream of a
-        client.
+        An ask from another node is usually not kept. It is returned to that node, which sends it again. So is the stream of
+        a client.
         """
         # The reply to a forwarded ask would have to pass through this node, which may be about to stop.
         slot = message[2]
-        if slot is not None and not slot.closed and getattr(slot, "returnable", False):
+        if slot is not None and not slot.closed and getattr(slot, "returnable", False) and not _keeps_its_place(message):
             slot.fail(ShardMovedError("its shard moves to another node"))
             return
         if slot is not None:

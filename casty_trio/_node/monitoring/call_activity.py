@@ -39,9 +39,9 @@ def waiting_calls(cell: ActorCell[Any]) -> tuple[WaitingCalls, ...]:
                 found.append(WaitingCalls(method, len(line), now - line[0].since, behind))
     # A worker takes one call at a time. So the size of a pool acts as the limit, and the calls wait in the pool's mailbox.
     if cell.mailbox.items and (behind := _oldest(call for worker in workers_of(cell) for call in worker.extras.calls)):
-        count = sum(not cell.ref.is_abandoned(item) for item in cell.mailbox.items)
-        if count:
-            found.append(WaitingCalls("", count, now - cell.meter.arrival(), behind))
+        places = [place for place, item in enumerate(cell.mailbox.items) if not cell.ref.is_abandoned(item)]
+        if places:
+            found.append(WaitingCalls("", len(places), now - cell.meter.arrival(places[0]), behind))
     return tuple(sorted(found, key=lambda calls: -calls.age))
 
 

@@ -23,9 +23,11 @@ from casty_trio import (
     reentrant,
 )
 from casty_trio.errors import AskError
+from casty_trio.events import DeadLetter
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Conditions, Simulation, simulate
-from tests.actors.objects.desks import RESTART, Caller, duration, outcomes, raise_if_requested, read
+from tests.actors.helpers import recorder
+from tests.actors.objects.desks import RESTART, Caller, duration, later, outcomes, raise_if_requested, read
 from tests.helpers.long_cases import long_after
 from tests.node.objects.test_buffered_streams_on_both_loops import Rows
 from tests.node.objects.test_other_processes import client_of
@@ -63,6 +65,31 @@ def test_bulk_streams_do_not_overflow_a_slow_connection(contact: str, streams: i
                 assert all(isinstance(each, list) and len(each) == 10 for each in results)
 
     simulate(scenario, seed=1)
+
+
+def test_client_that_dies_causes_no_dead_letters() -> None:
+    class Model(Actor):
+        @reentrant(buffer=256)
+        async def tokens(self) -> AsyncIterator[bytes]:
+            while True:
+                yield bytes(200)
+                await anyio.sleep(0.01)
+
+    async def scenario(sim: Simulation) -> None:
+        async with node(sim, "a") as a, client_of(sim) as client:
+            a.client_receptionist().register_service(a.spawn(Behaviors.of(Model), "model"))
+            a.event_stream.subscribe(a.spawn(recorder(letters)), DeadLetter)
+            model = client.proxy(Model, client.service_ref("/model"))
+            readers = [read(client, model.tokens) for _ in range(5)]
+            await outcomes(*readers, later(1, cut_off(sim)))
+
+    async def cut_off(sim: Simulation) -> None:
+        sim.network.take_off("client")
+        await anyio.sleep(30)
+
+    letters: list[object] = []
+    simulate(scenario, seed=1)
+    assert letters == []
 
 
 # --- Random streams under faults --------------------------------------------------------------------------------------

@@ -1,11 +1,13 @@
 """L29: generators that run ahead of their readers. `test_buffered_streams` has those with a faulty network."""
 
 from collections.abc import AsyncIterator, Iterable
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any
 
 import anyio
 import pytest
+from anyio.lowlevel import checkpoint
+from trio.testing import MockClock
 
 from casty_trio import (
     Actor,
@@ -153,6 +155,32 @@ async def test_slow_reader_keeps_the_generator_within_its_buffer() -> None:
     async with open_rows(False) as (caller, rows), caller.stream(rows.count, 100) as items:
         ahead = [await later(1, rows.progress()) - number async for number, _ in items]
     assert max(ahead) == 21
+
+
+async def test_busy_generators_share_one_turn(autojump_clock: MockClock) -> None:
+    """Ten items fill a turn. With a turn for each of the ten generators, other tasks would wait for a hundred items."""
+
+    class Busy(Actor):
+        @reentrant(buffer=4000)
+        async def items(self) -> AsyncIterator[None]:
+            await may_start.wait()
+            while True:
+                made[-1] += 1
+                autojump_clock.jump(0.0001)
+                yield
+
+    may_start = anyio.Event()
+    made = [0]  # for each round of the event loop
+    async with ActorSystem() as system, AsyncExitStack() as stack:
+        busy = await system.start(Busy)
+        for _ in range(10):
+            await stack.enter_async_context(system.stream(busy.items))
+        await anyio.sleep(1)
+        may_start.set()
+        for _ in range(5):
+            await checkpoint()
+            made.append(0)
+    assert 10 <= max(made) < 40
 
 
 async def test_item_is_encoded_at_its_yield_and_waits_for_no_other() -> None:

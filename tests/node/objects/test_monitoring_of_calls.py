@@ -172,3 +172,29 @@ async def test_dashboard_lists_the_running_calls(kind: str, page: str) -> None:
         await hang(system, await start_model(system, kind))
         assert "5 calls waiting at the limit of embed" in words(await http.get(""))
         assert "embed test_monitoring_of_calls.py:" in words(await http.get(page))
+
+
+async def test_age_at_a_pool_leaves_out_calls_whose_callers_have_given_up() -> None:
+    async with TestSystem() as system:
+        model = await start_model(system, "pool")
+        system.tell(model.embed)
+        system.tell(model.embed)
+        with anyio.move_on_after(60):
+            await system.proxy(Model, model.ref, call_timeout=99).rank()
+        system.tell(model.rank)
+        await anyio.sleep(2)
+        [problem] = await problems_of(system)
+    assert "1 call waiting for a worker for up to 2 s" in problem.text
+
+
+async def test_limit_is_not_blamed_while_an_ordinary_method_keeps_calls_from_starting() -> None:
+    class Blocked(Model):
+        async def block(self) -> None:
+            await anyio.sleep(20)
+
+    async with TestSystem() as system:
+        model = await system.start(Blocked, name="model")
+        for method in (model.rank, model.rank, model.block):
+            system.tell(method)
+        await anyio.sleep(10)
+        assert [problem.kind for problem in await problems_of(system)] == ["stuck"]
