@@ -211,7 +211,7 @@ def test_stream_is_complete_or_ends_with_an_error_in_many_seeds(seed: int) -> No
                 readers.start_soon(cause, fault, sim, rng, stops)
                 for tag in range(16):
                     caller = rng.choice([c, client])
-                    remote_service = c.resolve(service.address) if caller is c else client.service_ref("/source")
+                    remote_service = client.service_ref("/source") if caller is client else c.resolve(service.address)
                     ref = rng.choice([remote_service, caller.entity_ref("sources", str(tag))])
                     shape = rng.choice([1, 7, 64]), rng.choice([0, 3, 20, 90]), rng.choice([0, 300, 3000])
                     PLANS[tag] = Plan(random.Random(rng.random()), *shape, rng.choice(errors))
