@@ -283,11 +283,12 @@ class Traffic:
             await self._cluster.read(entity_id, self._rng.randrange(4), number)
 
 
-@pytest.mark.parametrize("seed", long_after(2, [59, 0, *range(1, 59), *range(60, 200)]))
+@pytest.mark.parametrize("seed", long_after(2, dict.fromkeys([59, 183, *range(200)])))
 def test_no_message_overtakes_or_is_handled_twice_in_many_seeds(seed: int) -> None:
     """K1, L28: the contact and another host leave and join again. The links between nodes take up to 300 ms.
 
-    In seed 59, a shard moves while it has a call that the contact has passed on, and later tells.
+    In seed 59, a shard moves while it has a call that the contact has passed on, and later tells. In seed 183, the contact
+    closes its connection while a tell that it has passed on is still on its way.
     """
     rng = random.Random(seed)
     ids = [str(number) for number in range(4)]
