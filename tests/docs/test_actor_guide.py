@@ -3,6 +3,7 @@
 import sys
 from collections.abc import AsyncIterator
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import anyio
@@ -13,10 +14,11 @@ from casty_trio.stores import MemoryStore
 from casty_trio.testing import ActorFailures, TestSystem
 from tests.actors.objects.classes import Counter, Owner
 from tests.docs.blocks import blocks
-from tests.docs.test_lending import PAGE
 from tests.node.objects.test_callers import StoredTally
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]
+
+PAGE = Path(__file__).parents[2] / "docs/how-to/write-an-actor.md"
 
 IMPORTS = "from dataclasses import dataclass\nfrom casty_trio import Entity\nfrom casty_trio.testing import TestSystem"
 STATE = "@dataclass\nclass Balance:\n    amount: int = 100\n"

@@ -1,4 +1,4 @@
-"""The connection pool and the job queue of `docs/how-to/write-an-actor.md` lose nothing when callers are cancelled.
+"""The pool and the job queue of `docs/how-to/reentrant-methods-and-streams.md` lose nothing when callers are cancelled.
 
 The loan of a connection also commits or rolls back its transaction, as the page says.
 """
@@ -25,7 +25,7 @@ from tests.docs.blocks import Block, blocks
 from tests.node.objects.test_other_processes import client_of
 from tests.node.test_planned_stop_on_both_loops import node
 
-PAGE = Path(__file__).parents[2] / "docs/how-to/write-an-actor.md"
+PAGE = Path(__file__).parents[2] / "docs/how-to/reentrant-methods-and-streams.md"
 
 Check: TypeAlias = Callable[[Caller, Any], Awaitable[None]]
 
