@@ -69,17 +69,29 @@ def _set_status(transaction: WorkflowTransaction, has_work: bool) -> None:
     commit = transaction.commit
     attempts = transaction.attempts
     failures = state.failures.values()
+    # A workflow needs an operator if it has paused, if a step has no attempts left, or if a call was set aside. Without a
+    # reason, such a workflow would show as running for ever, and nobody would resume it.
     reason = state.pause or next((each.reason for each in failures if each.reason), "")
     reason = reason or (set_aside_reason(state) if state.set_aside else "")
     commit.is_hung = attempts.is_hung
+    # The thread of a step that has outlived its time limit may never return, so it does not count as work.
     is_working = has_work or len(attempts.active) > (len(attempts.lingering) if commit.is_hung else 0)
+    # A step may wait an hour for its next attempt. But while a call of an entity is open, the workflow is still at work.
     only_backs_off = any(each.due for each in failures) and not transaction.run.journal.open_calls
+    # Paused, hung and backing-off workflows give up their places. Otherwise, a few of them would block a queue with a limit
+    # for all others. They keep a place while another step works, because that step would then exceed the limit.
     needs_place = is_working or not (reason or only_backs_off or commit.is_hung)
+    # A workflow without a queue keeps its place, because no queue would give it a new one when it continues.
     commit.keeps_place = needs_place or not transaction.row.queue
+    # Only a queued workflow gets a place. So "queued" comes first, or a step that is ready beside a paused one would hang.
     commit.status = "queued" if needs_place and not transaction.row.has_place else "paused" if reason else "running"
     commit.reason = reason if commit.status == "paused" else ""
+    # During a deploy, a node with newer code may be able to continue, so the store offers the workflow to other nodes. A
+    # step that has used up its attempts is not offered, because other code would not give it further ones.
     commit.tried_by = state.tried_by if state.pause or state.set_aside else ()
+    # Only a crash during a step counts against the workflow. Otherwise, unrelated crashes would pause one that only waits.
     commit.is_busy = attempts.may_be_running
+    # A workflow that has come to rest has not crashed its node, so its earlier crashes must not add up to a pause.
     commit.has_progress |= state.phase is not Phase.WORKING
     commit.failing_since = min((each.since for each in failures if each.since and not each.reason), default=None)
     commit.unread = sum(state.unread.values())
