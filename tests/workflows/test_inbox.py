@@ -60,7 +60,7 @@ def store(request: pytest.FixtureRequest, tmp_path: Path) -> str:
 
 
 async def test_run_that_empties_its_inbox_loses_no_message(store: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """F4: the estimate of the store's time lags, so the messages seem later than the timeout."""
+    """F4, F18: the estimate of the store's time lags, so the messages seem later than the timeout."""
 
     def synchronize_late(clock: StoreClock, time: float) -> None:
         synchronize(clock, time - 60)
@@ -134,7 +134,7 @@ async def test_receive_gets_its_message_while_a_step_waits_for_a_place(
 
 @pytest.mark.parametrize(("count", "size"), [(MAX_UNREAD + 10, 0), (8, 800_000)], ids=["many", "large"])
 async def test_committed_messages_enter_a_full_inbox_in_their_order(store: str, count: int, size: int) -> None:
-    """F4."""
+    """F4, F18."""
     async with ClusteredActorSystem("shop", store=store) as system:
         system.serve(Batch)
         system.serve(Source)

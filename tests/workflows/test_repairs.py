@@ -126,7 +126,7 @@ async def test_accept_stored_that_does_not_fit_changes_nothing(office: Office) -
 
 @pytest.mark.parametrize("classes", [(Approval,), (Approval, Rejection)])
 async def test_forced_resume_drops_no_message(office: Office, classes: tuple[type, ...]) -> None:
-    """F4: one message was received by the previous code, and one is in the inbox."""
+    """F4, F18: one message was received by the previous code, and one is in the inbox."""
 
     async def script(job: Job) -> int:
         await job.act("b")

@@ -49,7 +49,7 @@ async def test_sleep_until_a_past_time_ends_immediately(office: Office) -> None:
 
 
 async def test_messages_are_received_once_and_in_order(office: Office) -> None:
-    """F4: a replay gets the same ones."""
+    """F4, F18: a replay gets the same ones."""
 
     async def script(job: Job) -> list[str]:
         await job.ctx.sleep(10)

@@ -478,13 +478,13 @@ def machine() -> Iterator[EntityPrograms]:
 
 
 def test_retry_reads_again_if_no_effect_has_followed(machine: EntityPrograms) -> None:
-    """E2."""
+    """E2, E10."""
     machine.call_with_key("ann", [Instruction("look"), Instruction("use", "bank")], [frozenset({"bank"}), frozenset()])
     assert machine.requests[0].reply == ["2"]
 
 
 def test_retry_fails_after_an_awaited_call_has_undone_its_work(machine: EntityPrograms) -> None:
-    """E2."""
+    """E2, E10."""
     program = [Instruction("reserve"), Instruction("use or give back", "bank")]
     machine.call_with_key("ann", program, [frozenset({"bank"}), frozenset()])
     assert machine.requests[0].reply is None

@@ -156,7 +156,7 @@ async def test_read_or_refusal_that_no_effect_has_followed_is_asked_again(shop: 
 
 @pytest.mark.parametrize(("call", "result"), [(count, 0), (take, "empty")])
 async def test_read_or_refusal_that_an_effect_has_followed_is_replayed(shop: Shop, call: Script, result: object) -> None:
-    """E2."""
+    """E2, E10."""
     await shop.fail(then_service(call, charge))
     await shop.tea.add(5)
     assert await shop.order.run() == [result, 1]
@@ -279,7 +279,7 @@ async def test_method_cannot_swallow_the_error_of_an_unsafe_retry(shop: Shop) ->
 
 
 async def test_retry_fails_if_it_leaves_out_a_call_that_has_followed_a_replayed_one(shop: Shop) -> None:
-    """E2."""
+    """E2, E10."""
 
     async def give_back_without_an_exception(self: Order) -> None:
         await take(self)
@@ -361,7 +361,7 @@ async def test_undo_needs_a_call_that_has_returned(shop: Shop) -> None:
 
 
 async def test_retry_does_not_charge_a_second_card(shop: Shop) -> None:
-    """E2."""
+    """E2, E10."""
     await shop.fail(then_service(charge))
     shop.world.script = lambda self: self._stock("new card").add(1)
     with pytest.raises(ActorFailedError, match=r"Stock/card\.add, and this one would call Stock/new card\.add instead"):

@@ -114,7 +114,7 @@ LATE_CALLS: dict[str, Callable[[Log], Awaitable[object]]] = {
 
 @pytest.mark.parametrize("call", [*LATE_CALLS, "created before"])
 async def test_task_of_a_failed_attempt_makes_no_call(system: TestSystem, world: World, call: str) -> None:
-    """E2."""
+    """E2, E10."""
 
     async def outlive(self: Log, created: Awaitable[None] | None) -> None:
         await anyio.sleep(1)
@@ -152,7 +152,7 @@ async def reserve(self: Log) -> None:
 
 @pytest.mark.parametrize("how", ["key", "tell", "timer"])
 async def test_retry_waits_for_the_undo(system: TestSystem, world: World, how: str) -> None:
-    """E2."""
+    """E2, E10."""
     world.script, world.errors["release"] = reserve, [ConnectionError] * 2
     assert await run_until_done(system, how) == ["reserve", "release", "reserve"]
 

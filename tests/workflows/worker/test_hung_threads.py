@@ -83,7 +83,7 @@ class Downloads:
 
 @pytest.mark.parametrize("kind", ["hung", "abandoned"])
 async def test_hung_thread_frees_its_place_and_delays_only_its_own_next_attempt(kind: str) -> None:
-    """F9, J4"""
+    """F9, F19, J4"""
     downloads = Downloads(Queue(limit=1))
     async with downloads.served_by(TestSystem(settings=WorkflowSettings(max_steps=1))) as node:
         await downloads.run(node, "a", kind)

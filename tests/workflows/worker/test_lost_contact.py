@@ -27,7 +27,7 @@ def start_worker(system: ClusteredActorSystem) -> None:
 @pytest.mark.parametrize("others", ["b", "bc"])
 @pytest.mark.parametrize("lost", ["store", "members", "store and members"])
 def test_healthy_node_continues_the_queue_of_a_half_lost_node(lost: str, others: str) -> None:
-    """D5, F9"""
+    """D5, F9, F19"""
 
     async def scenario(sim: Simulation) -> None:
         chores = Chores(Queue(limit=1))
