@@ -1,4 +1,4 @@
-"""A crawler of a local site: a supervised pool, back-pressure, retries, and a clean Ctrl-C.
+"""A crawler of a local site: a pool of actors, back-pressure, retries, and a clean Ctrl-C.
 
 python examples/nurseries/crawler.py        # a site of 6 pages
 python examples/nurseries/crawler.py 10000  # enough to try Ctrl-C
@@ -16,13 +16,14 @@ from functools import partial
 
 import trio
 
-from casty_trio import ActorContext, ActorRef, ActorSystem, Backoff, Behavior, Behaviors, OneForOneStrategy
+from casty_trio import Actor, ActorSystem, Behaviors
 from casty_trio.errors import ActorFailedError
 
 HOST = "127.0.0.1"
 WORKERS = 3
 MAX_PENDING = 2 * WORKERS  # pages that are requested, but not yet read by the consumer
 ATTEMPTS = 3
+DOWNLOAD_TIMEOUT = 10.0
 
 Download = Callable[[str], Awaitable[str]]
 
@@ -34,31 +35,32 @@ class Page:
     error: str | None = None
 
 
-@dataclass(frozen=True)
-class Fetch:
-    path: str
-    reply_to: ActorRef[Page]
+class Fetcher(Actor):
+    """Downloads one page at a time.
+
+    An exception in `fetch` ends only that call, and the caller gets an `ActorFailedError`. A fetcher has no state that
+    the exception could damage, so it needs no strategy that restarts it.
+    """
+
+    def __init__(self, download: Download) -> None:
+        self._download = download
+
+    async def fetch(self, path: str) -> Page:
+        with trio.fail_after(DOWNLOAD_TIMEOUT):
+            html = await self._download(path)
+        return Page(path, tuple(re.findall(r'href="(/[^"]*)"', html)))
 
 
-def fetcher(download: Download) -> Behavior[Fetch]:
-    """A worker that catches nothing. If it fails, so does the ask, and the worker restarts after a pause."""
-
-    async def receive(ctx: ActorContext[Fetch], message: Fetch) -> None:
-        with trio.fail_after(10):
-            html = await download(message.path)
-        message.reply_to.tell(Page(message.path, tuple(re.findall(r'href="(/[^"]*)"', html))))
-
-    return Behaviors.supervise(Behaviors.receive(receive), OneForOneStrategy(max_restarts=10, backoff=Backoff(0.05, 1)))
-
-
-async def fetch(system: ActorSystem, pool: ActorRef[Fetch], path: str, attempt: int = 1) -> Page:
+async def fetch_with_retries(fetchers: Fetcher, path: str, attempt: int = 1) -> Page:
+    """Return the page, or a `Page` with the error of the last attempt."""
     try:
-        return await system.ask(pool, Fetch, path, timeout=math.inf)  # the worker has the time limit
+        return await fetchers.fetch(path)
     except ActorFailedError as error:
         if attempt == ATTEMPTS:
             return Page(path, error=repr(error.__cause__))
+    # The caller waits here, and not the fetcher, so the fetcher can download other pages meanwhile.
     await trio.sleep(0.05 * 2**attempt)
-    return await fetch(system, pool, path, attempt + 1)
+    return await fetch_with_retries(fetchers, path, attempt + 1)
 
 
 async def crawl(download: Download, start: str, pages: trio.MemorySendChannel[Page]) -> None:
@@ -68,15 +70,18 @@ async def crawl(download: Download, start: str, pages: trio.MemorySendChannel[Pa
 
     async def visit(path: str) -> None:
         async with pending:
-            page = await fetch(system, pool, path)
-            await pages.send(page)  # inside the limiter, so a slow consumer slows the downloads
+            page = await fetch_with_retries(fetchers, path)
+            # The page is sent inside the limiter, so a slow consumer slows the downloads.
+            await pages.send(page)
         for link in set(page.links) - seen:
             seen.add(link)
             nursery.start_soon(visit, link)
 
     # The nursery ends with the last visit. Then the actors stop, and then the channel closes.
     async with pages, ActorSystem("crawler") as system, trio.open_nursery() as nursery:
-        pool = system.spawn(Behaviors.pool(fetcher(download), WORKERS), "fetchers")
+        pool = system.spawn(Behaviors.pool(Behaviors.of(Fetcher, download), WORKERS), "fetchers")
+        # Each call of this proxy goes to an idle fetcher. Each download has a time limit, so the calls need none.
+        fetchers = system.proxy(Fetcher, pool, call_timeout=math.inf)
         nursery.start_soon(visit, start)
 
 
@@ -122,7 +127,8 @@ async def cancel_on_ctrl_c(scope: trio.CancelScope, *, task_status: trio.TaskSta
         task_status.started()
         await anext(signals)
     print("Interrupted")
-    scope.cancel()  # reaches the handlers of the actors, as it reaches any other task
+    # The cancellation reaches the running methods of the actors, as it reaches any other task.
+    scope.cancel()
 
 
 async def main(size: int) -> None:

@@ -27,6 +27,7 @@ from tests.helpers.run_program import run_program
 EXAMPLES = Path(__file__).parents[2] / "examples"
 NURSERIES = EXAMPLES / "nurseries"
 ONLY_TRIO = {EXAMPLES / "shipping_under_faults.py", *NURSERIES.glob("*.py")}
+ONLY_ASYNCIO = set((EXAMPLES / "agent_libraries").glob("*.py"))
 ENDLESS = {EXAMPLES / "chat", EXAMPLES / "dashboard", EXAMPLES / "imports"}  # they have tests of their own
 
 
@@ -48,7 +49,8 @@ def programs() -> Iterator[Path]:
     [
         pytest.param(program, loop, id=f"{program.relative_to(EXAMPLES)}-{loop}")
         for program in programs()
-        for loop in (["trio"] if program in ONLY_TRIO else ["trio", "asyncio"])
+        for loop, excluded in [("trio", ONLY_ASYNCIO), ("asyncio", ONLY_TRIO)]
+        if program not in excluded
     ],
 )
 def test_example_prints_the_expected_output(program: Path, loop: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -72,7 +74,7 @@ def test_every_example_takes_its_event_loop_from_the_variable() -> None:
     for path in EXAMPLES.rglob("*.py"):
         text = path.read_text(encoding="utf-8")
         assert text.count("anyio.run(") == text.count("backend=loop") + text.count('backend=os.environ.get("CASTY_LOOP"')
-        assert path in ONLY_TRIO or not re.search(r"^(import|from) (trio|asyncio)\b", text, re.MULTILINE)
+        assert path in ONLY_TRIO | ONLY_ASYNCIO or not re.search(r"^(import|from) (trio|asyncio)\b", text, re.MULTILINE)
 
 
 def test_every_expected_output_belongs_to_an_example() -> None:

@@ -1,8 +1,6 @@
-"""Loads the programs of the guide for other agent libraries, and has what the tests of both libraries share."""
+"""The model, the tools and the provider that the tests of both programs in examples/agent_libraries/ share."""
 
-import sys
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
 import anyio
@@ -10,23 +8,12 @@ import httpx2
 from openai import AsyncOpenAI
 
 from casty_trio import ApplicationError, current_workflow
-from tests.docs.blocks import blocks
-
-PAGE = Path(__file__).parents[2] / "docs/how-to/other-agent-libraries.md"
 
 PLAN: list[list[tuple[str, str, int]]] = [
     [("find-17", "find_order", 17), ("find-18", "find_order", 18)],
     [("refund-17", "refund", 17), ("refund-18", "refund", 18)],
 ]
 """The tool calls of each turn of the model: id, tool and order. Then it replies with the results that it has got."""
-
-
-def load_program(name: str, library: str) -> Any:
-    """Import the program that uses a library as a module."""
-    [block] = [each for each in blocks(PAGE) if not each.is_fragment and f"\nfrom {library}" in each.code]
-    module = sys.modules[name] = block.create_module(name)
-    block.run_in(module)
-    return module
 
 
 class UnknownOrderError(ApplicationError):

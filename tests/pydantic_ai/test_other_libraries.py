@@ -1,4 +1,4 @@
-"""The glue of docs/how-to/other-agent-libraries.md, with the real libraries.
+"""The glue in examples/agent_libraries/, with the real libraries.
 
 They take seconds to import, so only the tests import them, and the modules that use them.
 """

@@ -8,9 +8,8 @@ from langchain_core.runnables import RunnableLambda
 from langgraph.graph import START, StateGraph
 from langgraph.types import Command, Send
 
-from tests.pydantic_ai.guide import Shop, load_program
-
-guide = load_program("guide_langgraph", "langgraph")
+from examples.agent_libraries import with_langgraph as guide
+from tests.pydantic_ai.guide import Shop
 
 
 def build(shop: Shop) -> Any:
@@ -30,7 +29,8 @@ def build(shop: Shop) -> Any:
         """Refund an order."""
         return shop.refund(order)
 
-    return guide.build_graph(RunnableLambda(model), [find_order, refund])
+    chat_model: Any = RunnableLambda(model)  # the graph calls only its `ainvoke`
+    return guide.build_graph(chat_model, [find_order, refund])
 
 
 class Lookups(TypedDict, total=False):

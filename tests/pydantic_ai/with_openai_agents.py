@@ -6,9 +6,8 @@ from agents import Agent, Model, ModelResponse, Usage
 from agents.testing import ScriptedModel, assistant_message, function_call
 from agents.tool_context import ToolContext
 
-from tests.pydantic_ai.guide import Shop, load_program
-
-guide = load_program("guide_openai_agents", "agents")
+from examples.agent_libraries import with_openai_agents as guide
+from tests.pydantic_ai.guide import Shop
 
 
 class ShopModel(Model):
@@ -35,7 +34,7 @@ def build(shop: Shop, model: Model | None = None) -> Agent:
     def refund(context: ToolContext, order: int) -> str:
         return shop.refund(order)
 
-    tools = [guide.durable_tool(find_order), guide.durable_tool(refund, needs_approval=True)]
+    tools: list[Any] = [guide.durable_tool(find_order), guide.durable_tool(refund, needs_approval=True)]
     return Agent("support", model=guide.DurableModel("support", model or ShopModel(shop)), tools=tools)
 
 
