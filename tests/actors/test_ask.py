@@ -511,7 +511,7 @@ class DeadlineRecorder:
 async def test_deadline_of_an_ask_includes_cancel_scopes_of_the_caller(
     timeout: float, scope_timeout: float, expected: float, autojump_clock: MockClock
 ) -> None:
-    """L5: the earliest deadline counts. If a scope of the caller ends first, the ask raises no error."""
+    """L5, L35: the earliest deadline counts. If a scope of the caller ends first, the ask raises no error."""
     async with checked_system() as system:
         recorder = DeadlineRecorder()
         ref = system.spawn(recorder.behavior)

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.anyio
 
 
 async def test_watching_ask_fails_when_the_asked_actor_stops(autojump_clock: MockClock) -> None:
-    """L5: also if the actor has handled the message without a reply."""
+    """L5, L33: also if the actor has handled the message without a reply."""
     async with checked_system() as system:
         target = system.spawn(silent())
 

@@ -49,7 +49,7 @@ def with_causes(error: BaseException | None) -> list[BaseException]:
 
 @pytest.mark.parametrize("length", [2, 3, 5])
 async def test_circular_ask_fails_with_the_names_of_all_actors(length: int) -> None:
-    """L5."""
+    """L5, L34."""
     async with ActorSystem() as system:
         refs = [system.spawn(Behaviors.receive(ask_and_reply), f"a{number}") for number in range(length)]
         with pytest.raises(ActorFailedError) as caught:

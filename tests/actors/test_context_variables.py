@@ -54,7 +54,7 @@ def call_with(value: str, call: Callable[[], Any]) -> Any:
 
 @pytest.mark.parametrize("turns", [0, 1, 3])
 async def test_actor_runs_in_the_context_of_the_code_that_spawns_it(turns: int) -> None:
-    """It does not matter how soon after the start of the system the actor is spawned."""
+    """L36: it does not matter how soon after the start of the system the actor is spawned."""
     async with ActorSystem() as system:
         for _ in range(turns):
             await anyio.lowlevel.checkpoint()

@@ -38,7 +38,7 @@ class Sleeper:
 async def test_busy_member_finishes_its_message_or_is_cancelled_after_the_grace(
     kind: type[SupervisionStrategy], duration: float, expected: Log, autojump_clock: MockClock
 ) -> None:
-    """L8: then it restarts, and handles the queued messages."""
+    """L8, L41: then it restarts, and handles the queued messages."""
     strategy = kind()
     async with checked_system() as system:
         restarts, letters = collect_events(system, ActorRestarted), collect_events(system, DeadLetter)

@@ -107,7 +107,7 @@ async def test_full_mailbox_takes_the_events_about_its_own_ended_asks() -> None:
 
 
 async def test_drop_oldest_drops_one_message_even_if_it_is_none() -> None:
-    """L4."""
+    """L4, L37."""
     async with ActorSystem() as system:
         gated, ref = await spawn_with_full_mailbox(system, "drop_oldest", capacity=1)
         for message in (None, None, "last"):

@@ -32,7 +32,7 @@ pytestmark = pytest.mark.anyio
 
 @pytest.mark.parametrize("make", [counter, async_counter])
 async def test_restarted_actor_keeps_its_ref_and_mailbox(make: Any) -> None:
-    """L2, L8: its state is the initial one, and the message that failed is not handled again."""
+    """L2, L8, L30: its state is the initial one, and the message that failed is not handled again."""
     async with checked_system() as system:
         events = collect_events(system, ActorFailed, ActorRestarted, ActorStopped)
         ref = system.spawn(Behaviors.supervise(make(), OneForOneStrategy()), "worker")

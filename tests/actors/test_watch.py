@@ -297,7 +297,7 @@ async def test_restart_does_not_end_a_watch() -> None:
 
 
 async def test_watch_of_an_adapter_ends_when_its_actor_restarts() -> None:
-    """L6: and immediately if the actor has restarted before. It makes new adapters when it starts."""
+    """L6, L40: and immediately if the actor has restarted before. It makes new adapters when it starts."""
     log: Log = []
     adapters: list[Any] = []
     async with checked_system() as system:

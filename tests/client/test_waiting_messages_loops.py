@@ -82,7 +82,7 @@ async def restart(first: ClusteredActorSystem, second: ClusteredActorSystem, cli
 
 
 def test_messages_wait_until_the_restarted_node_serves() -> None:
-    """K4."""
+    """K4, K9."""
     store = MemoryStore()
     simulate(lambda sim: restart(make_node(sim, store=store), make_node(sim, store=store), make_client(sim)), seed=1)
 

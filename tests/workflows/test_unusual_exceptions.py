@@ -225,7 +225,7 @@ async def fail_in(place: str, names: list[str]) -> dict[str, str]:
 @pytest.mark.anyio
 @pytest.mark.parametrize("place", PLACES)
 async def test_exception_fails_only_its_call_or_attempt(place: str, loop_name: str) -> None:
-    """L8, F17: and the reason names it."""
+    """L8, F17, L31: and the reason names it."""
     names = [name for name in ERRORS if place in OFF_THE_LOOP or "KeyboardInterrupt" not in name]
     if (place, loop_name) == ("thread of an async job", "asyncio"):
         names.remove("GeneratorExit")  # a limit of L8, like a `KeyboardInterrupt` in async code

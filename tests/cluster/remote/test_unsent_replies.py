@@ -140,7 +140,7 @@ ASKERS = pytest.mark.parametrize("asker", ["actor", "client"])
 
 @ASKERS
 def test_replies_beyond_the_queue_fail_immediately(asker: str) -> None:
-    """L5: replies may use four times the queue. The asks of all further ones fail."""
+    """L5, L32: replies may use four times the queue. The asks of all further ones fail."""
 
     async def scenario(sim: Simulation, asked: ClusteredActorSystem, ask: Ask) -> None:
         outcomes, seconds = await ask_many(ask, 200, 10 * KB)

@@ -99,7 +99,7 @@ async def fail_once(system: TestSystem, sensor: Sensor, kind: str) -> None:
 @each_place
 @each_kind
 async def test_exception_ends_only_its_call(kind: str, place: str) -> None:
-    """L23: the attributes stay, a running stream continues, and a call that waits behind the failed one runs."""
+    """L23, L39: the attributes stay, a running stream continues, and a call that waits behind the failed one runs."""
     async with open_sensor(place) as (system, sensor):
         if place == "pool":  # a stream would occupy the only worker
             assert await outcomes(fail_once(system, sensor, kind), later(0.5, sensor.add(1))) == [None, 41]

@@ -111,6 +111,7 @@ def entries(entity_id: str) -> Behavior[Call[Entries]]:
 
 @pytest.mark.anyio
 async def test_type_arguments_apply_and_a_large_result_fails_only_its_call() -> None:
+    """L32."""
     async with ClusteredActorSystem("shop", "127.0.0.1") as a, ClusterClient([a.self_node.address], "shop") as client:
         a.client_receptionist().register_service((await a.start(Entries, name="box")).ref)
         box = client.proxy(Entries, client.service_ref("/box"))
