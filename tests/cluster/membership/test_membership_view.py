@@ -96,7 +96,16 @@ def test_views_of_two_clusters_never_merge() -> None:
         merge(MembershipView(1), MembershipView(2))
 
 
+def test_older_view_does_not_bring_a_removed_member_back() -> None:
+    """C4."""
+    older = MembershipView(1, tuple(make_member(uid, number=uid) for uid in (1, 2)))
+    newer = older.without([2])
+    for merged in (merge(older, newer), merge(newer, older)):
+        assert [member.uid for member in merged.members] == [1]
+
+
 def test_different_descriptions_of_a_member_merge_to_the_same_result() -> None:
+    """C1."""
     one, other = (
         MembershipView(1, (make_member(1),)),
         MembershipView(1, (msgspec.structs.replace(make_member(1), node_id="zebra"),)),

@@ -81,7 +81,7 @@ def test_only_user_messages_can_be_split(state: SessionState, kind: int) -> None
         assert [bytes(body) for _, body in session.receive_data(frame(kind, b" and more"))] == [b"a piece and more"]
 
 
-@pytest.mark.parametrize(("state", "kind"), [*product(HANDSHAKING, sorted(HANDSHAKE_KINDS))])
+@pytest.mark.parametrize(("state", "kind"), [*product(sorted(HANDSHAKING, key=str), sorted(HANDSHAKE_KINDS))])
 @pytest.mark.parametrize("body", [b"", b"\xc1", b"\x90", b"\x91" * 3000 + b"\xc0", b"\xff" * 4095, b"\xdd\xff\xff\xff\xff"])
 def test_bad_body_ends_the_handshake(state: SessionState, kind: int, body: bytes) -> None:
     """READY is the exception: its body is ignored."""
