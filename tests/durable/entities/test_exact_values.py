@@ -141,7 +141,7 @@ class Envelope:
 
 @pytest.mark.parametrize("value", [Envelope(Paid(1)), Paid(1)])
 async def test_any_does_not_admit_a_class_that_was_only_emitted(value: object) -> None:
-    """W10."""
+    """W14."""
 
     class Log(Entity[None]):
         async def add(self) -> None:

@@ -110,7 +110,7 @@ async def test_failure_that_a_retry_has_repaired_does_not_fail_the_test(entity_s
 
 
 async def test_result_of_a_method_is_not_validated_again(entity_system: TestSystem) -> None:
-    """W13: it may be a state that was stored under an earlier rule."""
+    """W15: it may be a state that was stored under an earlier rule."""
     entity_system.serve(Seats)
     assert (await entity_system.entity(Seats, "tonight").old_value()).count == 12
 
@@ -186,7 +186,7 @@ async def test_reused_call_id_pauses_a_job_that_swallows_the_error(
 
 
 async def test_job_and_child_take_an_old_value_that_run_passes_on(entity_system: TestSystem) -> None:
-    """W13."""
+    """W15."""
 
     @job
     async def count(value: Limited) -> int:

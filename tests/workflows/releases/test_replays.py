@@ -142,7 +142,7 @@ async def wait_for_message(system: ClusteredActorSystem, flow: Any, use: str) ->
 
 @pytest.mark.parametrize(("change", "size"), [*((each, 1) for each in CHANGES), *((each, LARGE) for each in SAME_VALUES)])
 def test_workflow_continues_after_a_safe_change(change: str, size: int, store: str) -> None:
-    """W13."""
+    """W13, W15."""
 
     async def before(order_class: Any) -> None:
         async with ClusteredActorSystem("shop", store=store) as system:
@@ -175,7 +175,7 @@ def test_workflow_continues_after_a_safe_change(change: str, size: int, store: s
 @pytest.mark.anyio
 @pytest.mark.parametrize("use", ["start", "send"])
 async def test_changed_default_of_an_object_that_run_builds_does_not_pause_it(use: str) -> None:
-    """W13."""
+    """W15."""
 
     def serve_release(system: TestSystem, default: int) -> Any:
         order_class = define(("count", int, field(default=default)))
