@@ -225,7 +225,7 @@ def test_minority_stops_its_singleton_before_the_majority_starts_one() -> None:
 
 @pytest.mark.extended
 def test_messages_in_transit_stay_in_order() -> None:
-    """S8: with a slow link between the old and the new host, and faster links to the sender."""
+    """S12: with a slow link between the old and the new host, and faster links to the sender."""
     for seed in range(2):
 
         async def scenario(sim: Simulation) -> None:

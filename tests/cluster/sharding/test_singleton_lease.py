@@ -1,4 +1,4 @@
-"""Leases of singletons: an instance runs only while its node holds the lease (S8)."""
+"""Leases of singletons: an instance runs only while its node holds the lease (S13)."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ QUICK = Settings(singletons=SingletonSettings(lease_interval=1.0, lease_timeout=
 
 
 def test_singleton_runs_where_the_lease_is_held() -> None:
-    """S8: the node renews the lease, and releases it when the singleton moves. So the next node gets it immediately."""
+    """S13: the node renews the lease, and releases it when the singleton moves. So the next node gets it immediately."""
 
     async def scenario(sim: Simulation) -> None:
         log, lease = Log(), MemoryLease()
@@ -52,7 +52,7 @@ def test_singleton_runs_where_the_lease_is_held() -> None:
 
 
 def test_singleton_waits_for_a_lease_that_is_taken() -> None:
-    """S8: so do its messages. The node tries again every ``lease_interval`` seconds."""
+    """S13: so do its messages. The node tries again every ``lease_interval`` seconds."""
 
     async def scenario(sim: Simulation) -> None:
         log, lease = Log(), MemoryLease()
@@ -75,7 +75,7 @@ def test_singleton_waits_for_a_lease_that_is_taken() -> None:
 
 
 def test_singleton_moves_when_its_lease_is_lost() -> None:
-    """S8: its messages wait, in order, until the next node has the lease."""
+    """S13: its messages wait, in order, until the next node has the lease."""
 
     async def scenario(sim: Simulation) -> None:
         log, lease = Log(), MemoryLease()
@@ -106,7 +106,7 @@ def test_singleton_moves_when_its_lease_is_lost() -> None:
 
 
 def test_singleton_handles_nothing_when_its_lease_has_expired_while_the_machine_was_suspended() -> None:
-    """S8: the scheduler's clock stands still meanwhile, so its deadlines come too late."""
+    """S13: the scheduler's clock stands still meanwhile, so its deadlines come too late."""
 
     async def scenario(sim: Simulation) -> None:
         log, lease = Log(), MemoryLease()
@@ -121,7 +121,7 @@ def test_singleton_handles_nothing_when_its_lease_has_expired_while_the_machine_
 
 
 def test_singleton_restarts_if_its_lease_has_expired_while_the_machine_was_suspended() -> None:
-    """S8: the node gets the lease again immediately, but another one may have had it meanwhile."""
+    """S13: the node gets the lease again immediately, but another one may have had it meanwhile."""
 
     async def scenario(sim: Simulation) -> None:
         log, lease = Log(), MemoryLease()
@@ -138,7 +138,7 @@ def test_singleton_restarts_if_its_lease_has_expired_while_the_machine_was_suspe
 
 
 def test_lost_lease_is_released_when_the_actor_has_ended() -> None:
-    """S8: the store gives the lease to the next holder immediately."""
+    """S13: the store gives the lease to the next holder immediately."""
     log = Log(stop_time=0.8)
 
     class WatchedLease(MemoryLease):
@@ -159,7 +159,7 @@ def test_lost_lease_is_released_when_the_actor_has_ended() -> None:
 
 
 def test_lease_is_released_after_a_renewal_that_is_under_way() -> None:
-    """S8: a store that completes a cancelled renewal after the release would keep the next node waiting."""
+    """S13: a store that completes a cancelled renewal after the release would keep the next node waiting."""
 
     class ThreadLease(MemoryLease):
         """A cancelled call takes effect later, like one in a thread."""
@@ -191,7 +191,7 @@ def test_lease_is_released_after_a_renewal_that_is_under_way() -> None:
 
 
 def test_lease_does_not_restart_an_instance_that_is_stopping_itself() -> None:
-    """S8: the lease is lost while `post_stop` runs, and acquired again later."""
+    """S13: the lease is lost while `post_stop` runs, and acquired again later."""
 
     async def scenario(sim: Simulation) -> None:
         started_at, lease = list[float](), MemoryLease()
@@ -217,7 +217,7 @@ def test_lease_does_not_restart_an_instance_that_is_stopping_itself() -> None:
 
 
 def test_singleton_that_loses_its_lease_while_it_restarts_starts_again() -> None:
-    """S8: when its node has the lease again. Its messages wait."""
+    """S13: when its node has the lease again. Its messages wait."""
 
     async def scenario(sim: Simulation) -> None:
         handled, lease = list[int](), MemoryLease()
@@ -247,7 +247,7 @@ def test_singleton_that_loses_its_lease_while_it_restarts_starts_again() -> None
 
 @pytest.mark.parametrize("fault", ["failing", "hanging", "deaf"])
 def test_singleton_stops_when_its_lease_cannot_be_renewed(fault: str) -> None:
-    """S8: one failed call has no effect. After ``lease_lost_after`` seconds the actor stops, even if the calls hang."""
+    """S13: one failed call has no effect. After ``lease_lost_after`` seconds the actor stops, even if the calls hang."""
 
     async def scenario(sim: Simulation) -> None:
         log, lease = Log(), MemoryLease(ttl=6.0)
@@ -274,7 +274,7 @@ def test_singleton_stops_when_its_lease_cannot_be_renewed(fault: str) -> None:
 
 
 def test_singleton_moves_if_its_lease_cannot_be_released() -> None:
-    """S8: `lease_timeout` limits the release. The next node gets the lease when it has expired."""
+    """S13: `lease_timeout` limits the release. The next node gets the lease when it has expired."""
 
     async def scenario(sim: Simulation) -> None:
         log, lease = Log(), MemoryLease(ttl=6.0)
@@ -294,7 +294,7 @@ def test_singleton_moves_if_its_lease_cannot_be_released() -> None:
 
 
 def test_singleton_starts_when_the_lease_of_a_crashed_node_has_expired() -> None:
-    """S8: and when the crashed node was removed."""
+    """S13: and when the crashed node was removed."""
 
     async def scenario(sim: Simulation) -> None:
         log, lease = Log(), MemoryLease(ttl=25.0)
@@ -311,7 +311,7 @@ def test_singleton_starts_when_the_lease_of_a_crashed_node_has_expired() -> None
 
 
 def test_lease_prevents_a_second_instance_in_another_cluster() -> None:
-    """S8, C6: for example if a partition is not resolved, or if an operator has made a mistake."""
+    """S13, C6: for example if a partition is not resolved, or if an operator has made a mistake."""
 
     async def scenario(sim: Simulation) -> None:
         log, lease, refs = Log(), MemoryLease(ttl=10.0), Refs()
@@ -334,7 +334,7 @@ def test_lease_prevents_a_second_instance_in_another_cluster() -> None:
 
 
 def test_paused_node_handles_nothing_after_its_lease_has_expired() -> None:
-    """S8: another node may have the lease after the pause."""
+    """S13: another node may have the lease after the pause."""
 
     async def scenario(sim: Simulation) -> None:
         log, lease = Log(), MemoryLease(ttl=6.0)
@@ -357,7 +357,7 @@ def test_paused_node_handles_nothing_after_its_lease_has_expired() -> None:
 
 @pytest.mark.parametrize("stop_time", [0.0, 10.0])
 def test_minority_of_a_partition_releases_the_lease(stop_time: float) -> None:
-    """S8 and C6: so the majority gets it immediately. The node may join again before its actor has ended."""
+    """S13 and C6: so the majority gets it immediately. The node may join again before its actor has ended."""
 
     async def scenario(sim: Simulation) -> None:
         log, lease = Log(stop_time=stop_time), MemoryLease(ttl=1_000.0)
@@ -377,7 +377,7 @@ def test_minority_of_a_partition_releases_the_lease(stop_time: float) -> None:
 
 
 def test_node_that_is_down_releases_the_lease_before_it_ends() -> None:
-    """S8: also if the store takes some time."""
+    """S13: also if the store takes some time."""
 
     async def scenario(sim: Simulation) -> None:
         log, lease = Log(), MemoryLease(ttl=1_000.0, delay=0.4)
@@ -391,7 +391,7 @@ def test_node_that_is_down_releases_the_lease_before_it_ends() -> None:
 
 
 def test_cancelled_node_releases_the_lease() -> None:
-    """S8"""
+    """S13"""
 
     async def scenario(sim: Simulation) -> None:
         log, lease = Log(), MemoryLease()
@@ -407,7 +407,7 @@ def test_cancelled_node_releases_the_lease() -> None:
 
 
 def test_stopped_singleton_does_not_request_its_lease() -> None:
-    """S8: also if it was waiting for the lease."""
+    """S13: also if it was waiting for the lease."""
 
     async def scenario(sim: Simulation) -> None:
         log, lease = Log(), MemoryLease()
@@ -448,7 +448,7 @@ def test_renewal_that_fails_when_the_singleton_stops_does_not_end_the_node() -> 
 
 
 def test_late_release_does_not_affect_the_next_instance_on_the_node() -> None:
-    """S8: the store completes a release that the node has given up, after the singleton was spawned again."""
+    """S13: the store completes a release that the node has given up, after the singleton was spawned again."""
 
     async def scenario(sim: Simulation) -> None:
         log, lease = Log(), MemoryLease()
@@ -487,7 +487,7 @@ def test_lease_does_not_restart_an_instance_that_has_stopped_itself() -> None:
 
 
 def test_lease_that_returns_none_is_an_error(caplog: pytest.LogCaptureFixture) -> None:
-    """S8: its author has probably forgotten to return the result."""
+    """S13: its author has probably forgotten to return the result."""
 
     class ForgetfulLease(MemoryLease):
         async def acquire(self, holder: str) -> bool:
@@ -507,7 +507,7 @@ def test_lease_that_returns_none_is_an_error(caplog: pytest.LogCaptureFixture) -
 
 
 def test_lease_that_expires_while_its_previous_holder_runs_the_actor_is_refused() -> None:
-    """S8: otherwise, two actors could run."""
+    """S13: otherwise, two actors could run."""
 
     async def scenario(sim: Simulation) -> None:
         async with make_node(sim, settings=QUICK) as node:
