@@ -1,5 +1,6 @@
 """The files that the guides for sharding, clients and testing show: a gateway for TCP devices, and the tests of a user."""
 
+import json
 import os
 import subprocess
 import sys
@@ -36,7 +37,7 @@ def test_the_tests_of_the_guide_pass(folder: Path) -> None:
     env = {**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     command = [sys.executable, "-m", "pytest", "-q", "-p", "pytest_trio.plugin", "-p", "_casty_trio_pytest"]
     result = subprocess.run(command, cwd=folder, env=env, capture_output=True, text=True, timeout=100, check=False)
-    assert "7 passed" in result.stdout, result.stdout
+    assert "8 passed" in result.stdout, result.stdout
 
 
 @asynccontextmanager
@@ -78,12 +79,13 @@ async def test_client_reads_on_after_the_node_of_its_device_has_left(folder: Pat
     with trio.fail_after(90):
         async with trio.open_nursery() as nursery:
             listeners = await nursery.start(partial(trio.serve_tcp, send_number_of_connection, 0, host="127.0.0.1"))
-            device = f"127.0.0.1:{listeners[0].socket.getsockname()[1]}"
-            async with running(folder, "node.py", device) as first:
+            addresses = {"boiler": f"127.0.0.1:{listeners[0].socket.getsockname()[1]}"}
+            await trio.Path(folder / "devices.json").write_text(json.dumps(addresses))
+            async with running(folder, "node.py") as first:
                 await wait_for_output(first, b"ready")
-                async with running(folder, "client.py", device) as client:
+                async with running(folder, "client.py", "boiler") as client:
                     await wait_for_output(client, b"1.5\n")
-                    async with running(folder, "node.py", device) as second:
+                    async with running(folder, "node.py") as second:
                         await wait_for_output(second, b"ready")
                         first.terminate()
                         await wait_for_output(client, b"2.5\n")
