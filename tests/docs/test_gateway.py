@@ -34,7 +34,8 @@ def folder(tmp_path: Path) -> Path:
 
 def test_the_tests_of_the_guide_pass(folder: Path) -> None:
     # The other installed plugins are not needed, and importing them takes longer than the tests.
-    env = {**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    # The options of the outer run must not select among these tests.
+    env = {**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_ADDOPTS": ""}
     command = [sys.executable, "-m", "pytest", "-q", "-p", "pytest_trio.plugin", "-p", "_casty_trio_pytest"]
     result = subprocess.run(command, cwd=folder, env=env, capture_output=True, text=True, timeout=100, check=False)
     assert "8 passed" in result.stdout, result.stdout
