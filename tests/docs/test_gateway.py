@@ -33,6 +33,8 @@ def folder(tmp_path: Path) -> Path:
 
 
 def test_the_tests_of_the_guide_pass(folder: Path) -> None:
+    # With nox, the folder can be inside the repository. An empty file keeps pytest from reading our settings there.
+    (folder / "pytest.ini").touch()
     # The other installed plugins are not needed, and importing them takes longer than the tests.
     # The options of the outer run must not select among these tests.
     env = {**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_ADDOPTS": ""}

@@ -65,6 +65,8 @@ def test_example_prints_the_expected_output(program: Path, loop: str, monkeypatc
 def test_copied_tests_of_a_nursery_app_pass(app: str, tmp_path: Path) -> None:
     """The copy has neither our settings of pytest nor our `conftest.py`."""
     copy = shutil.copytree(NURSERIES, tmp_path / "examples" / "nurseries")
+    # With nox, the folder can be inside the repository. An empty file keeps pytest from reading our settings there.
+    (tmp_path / "pytest.ini").touch()
     command = [sys.executable, "-m", "pytest", "-W", "error", "-p", "no:asyncio", str(copy / f"test_{app}")]
     result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=100, check=False)
     assert result.returncode == 0, result.stdout + result.stderr

@@ -126,6 +126,8 @@ def run_pytest(folder: Path, mark: str, loop: str, *options: str) -> Results:
     """The outcome and the error of each test, in a new process with only the plugins that it needs."""
     fixture = "pytest_asyncio.fixture" if mark == "asyncio" else "pytest.fixture"
     (folder / "test_program.py").write_text(PROGRAM.format(mark=mark, loop=loop, fixture=fixture))
+    # With nox, the folder can be inside the repository. An empty file keeps pytest from reading our settings there.
+    (folder / "pytest.ini").touch()
     plugins = ["pytest_trio.plugin", "anyio.pytest_plugin", "pytest_asyncio.plugin", "_casty_trio_pytest"]
     command = [sys.executable, "-m", "pytest", "-rA", "--tb=short", *(f"-p{name}" for name in plugins), *options]
     env = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "COLUMNS": "300", "PYTHONPATH": str(ROOT)}
