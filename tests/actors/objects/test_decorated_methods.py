@@ -12,7 +12,8 @@ from casty_trio import Actor, ActorSystem, step
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]
 
 
-class Delayed(wrapt.ObjectProxy[Any]):
+# The run with the lowest dependencies has wrapt 1, because its old OpenTelemetry requires that.
+class Delayed(wrapt.ObjectProxy):  # type: ignore[type-arg]  # the class is not generic in wrapt 1
     """A decorator that passes for its function, and that is bound like a function."""
 
     def __get__(self, instance: object, owner: type | None = None) -> Any:
