@@ -6,7 +6,7 @@ import sqlite3
 import subprocess
 import sys
 from collections.abc import Callable, Generator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -92,7 +92,10 @@ async def test_closed_store_leaves_no_log_and_no_descriptor(tmp_path: Path) -> N
     store = await open_store(tmp_path / "bank.db")
     await store.close()
     assert [path.name for path in files_in(tmp_path)] == ["bank.db", "bank.db-lock"]
-    assert not [each for each in files_in(Path("/dev/fd")) if each.resolve().parent == tmp_path]
+    for descriptor in files_in(Path("/dev/fd")):
+        # The thread of the store is ending, so its socket can disappear from the list at any moment.
+        with suppress(FileNotFoundError):
+            assert descriptor.resolve().parent != tmp_path
 
 
 @NEEDS_LINUX
