@@ -142,7 +142,11 @@ def shared_server() -> Any:
     """The server for all tests of this process. It stops when the process ends."""
     stack = ExitStack()
     atexit.register(stack.close)
-    return stack.enter_context(postgres_server(fsync=False))
+    server = stack.enter_context(postgres_server(fsync=False))
+    # Autovacuum visits each database once a minute, and this server collects hundreds of them from finished tests.
+    query(server.get_uri(), "ALTER SYSTEM SET autovacuum = off")
+    query(server.get_uri(), "SELECT pg_reload_conf()")
+    return server
 
 
 def new_database(options: str = "") -> str:
