@@ -141,6 +141,7 @@ async def test_end_of_a_block_finishes_open_work(
 
 @each_work
 @pytest.mark.parametrize("host", ["system", "node", "service", "entity", "singleton"])
+@pytest.mark.extended
 async def test_warning_counts_work_that_takes_too_long(
     autojump_clock: MockClock, caplog: pytest.LogCaptureFixture, kind: str, place: str, host: str
 ) -> None:
