@@ -67,7 +67,8 @@ def parts(page: Path, others: Results, streams: Results) -> dict[str, str]:
     for_streams = f"For streams, {streams.conditions[:1].lower()}{streams.conditions[1:]}"
     if page == README:
         # The length of the README is limited, so each measurement gets one line.
-        conditions = "\n".join(text.replace("\n", " ") for text in (others.conditions, for_streams))
+        lines = [others.conditions] if streams.conditions == others.conditions else [others.conditions, for_streams]
+        conditions = "\n".join(line.replace("\n", " ") for line in lines)
         return {"comparison": f"{summary(SUMMARY, results)}\n\n{conditions}"}
     texts = {title: table(title, rows, results, ranges=True) for title, rows in TABLES.items()}
     return texts | {
