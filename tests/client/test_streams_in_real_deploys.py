@@ -2,10 +2,7 @@
 
 import random
 import re
-import socket
-import subprocess
 import sys
-from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -15,11 +12,8 @@ import trio
 from casty_trio import ClusterClient
 from casty_trio.errors import AskError
 from tests.client.model_node import MODELS, TOKENS_PER_SECOND, Model
+from tests.client.real_nodes import HOST, NAMES, ROOT, RealNodes
 from tests.helpers.real_processes import until
-
-ROOT = Path(__file__).parents[2]
-HOST = "127.0.0.1"
-NAMES = ("n1", "n2", "n3")
 
 
 @dataclass
@@ -36,53 +30,23 @@ class Deploy:
     """Three processes of `casty-trio node`, and the streams that a client reads from one ``kind`` of their actors."""
 
     def __init__(self, folder: Path, kind: str, config: str) -> None:
-        self._folder = folder
+        self._nodes = RealNodes(folder, "tests.client.model_node:serve", config)
         self._kind = kind
-        self._config = folder / "casty_trio.toml"
-        self._config.write_text(config)
-        with ExitStack() as stack:
-            self._ports = {name: stack.enter_context(socket.create_server((HOST, 0))).getsockname()[1] for name in NAMES}
-        self._processes: dict[str, trio.Process] = {}
-        self._stopping = ""
         self._is_over = False
         self._rng = random.Random(1)
         self._readings: list[Reading] = []
 
     async def run(self, lengths: tuple[float, float], pause: float) -> list[Reading]:
         """Restart each node, with ``pause`` seconds before each stop. ``lengths`` is the range of a stream's seconds."""
-        try:
-            async with trio.open_nursery() as starts:
-                for name in NAMES:
-                    starts.start_soon(self._start, name)
-            async with ClusterClient([(HOST, self._ports["n1"])], "s") as client, trio.open_nursery() as readers:
-                await until(lambda: len(client.lookup(MODELS).instances) == len(NAMES))
-                readers.start_soon(self._open_streams, client, lengths)
-                for name in NAMES:
-                    await trio.sleep(pause)
-                    await self._restart(name)
-                self._is_over = True
-        finally:
-            with trio.CancelScope(shield=True):
-                for process in self._processes.values():
-                    process.kill()
-                    await process.wait()
+        client = ClusterClient([(HOST, self._nodes.ports["n1"])], "s")
+        async with self._nodes.running(), client, trio.open_nursery() as readers:
+            await until(lambda: len(client.lookup(MODELS).instances) == len(NAMES))
+            readers.start_soon(self._open_streams, client, lengths)
+            for name in NAMES:
+                await trio.sleep(pause)
+                await self._nodes.restart(name)
+            self._is_over = True
         return self._readings
-
-    async def _start(self, name: str) -> None:
-        ready = self._folder / name
-        command = [sys.executable, "-m", "casty_trio", "node", "tests.client.model_node:serve", "--system=s"]
-        command += [f"--node-id={name}", f"--port={self._ports[name]}", f"--config={self._config}", f"--ready-file={ready}"]
-        command += [f"--seed={HOST}:{port}" for port in self._ports.values()]
-        self._processes[name] = await trio.lowlevel.open_process(command, cwd=ROOT, stdin=subprocess.DEVNULL)
-        await until(ready.exists)
-
-    async def _restart(self, name: str) -> None:
-        self._stopping = name
-        self._processes[name].terminate()
-        with trio.fail_after(120):
-            assert await self._processes[name].wait() == 0
-        await self._start(name)
-        self._stopping = ""
 
     async def _open_streams(self, client: ClusterClient, lengths: tuple[float, float]) -> None:
         async with trio.open_nursery() as readers:
@@ -108,7 +72,7 @@ class Deploy:
                     numbers.append(number)
         except AskError as error:
             reading.error = repr(error)
-            reading.was_node_stopping = reading.node == self._stopping
+            reading.was_node_stopping = reading.node == self._nodes.stopping
         else:
             assert numbers == list(range(count))
 

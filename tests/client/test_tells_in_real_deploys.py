@@ -1,0 +1,52 @@
+"""Clients in their own processes tell sharded actors, and are restarted together with three real nodes."""
+
+import sys
+from pathlib import Path
+
+import pytest
+import trio
+
+from casty_trio import ClusterClient
+from casty_trio.events import Disconnected
+from tests.client.diary import DIARIES
+from tests.client.real_nodes import HOST, NAMES, ROOT, RealNodes
+from tests.helpers.real_processes import until
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform == "win32", reason="it needs SIGTERM")]
+
+
+def read_diaries(folder: Path) -> list[list[int]]:
+    files = [folder / str(number) for number in range(DIARIES)]
+    return [[int(line) for line in file.read_text().split()] if file.exists() else [] for file in files]
+
+
+async def run_and_check_client(folder: Path, port: int) -> None:
+    """Run the kind of client that the folder names. All its tells must arrive once and in order, without a warning."""
+    await trio.Path(folder).mkdir(parents=True)
+    command = [sys.executable, "-c", "from tests.client.diary import main; main()", folder.name, str(folder), str(port)]
+    result = await trio.run_process(command, cwd=ROOT, capture_stdout=True, capture_stderr=True, check=False)
+    assert result.stderr.decode() == ""
+    count = int(result.stdout)
+    await until(lambda: sum(map(len, read_diaries(folder))) >= count)
+    assert read_diaries(folder) == [list(range(first, count, DIARIES)) for first in range(DIARIES)]
+
+
+async def restart_with_clients(nodes: RealNodes, name: str, folders: list[Path]) -> None:
+    """Restart a node. Its clients end at the worst moment, which is when the node sends them away."""
+    async with ClusterClient([(HOST, nodes.ports[name])], "s") as observer, trio.open_nursery() as tasks:
+        for folder in folders:
+            tasks.start_soon(run_and_check_client, folder, nodes.ports[name])
+        await until(lambda: all(all(read_diaries(folder)) for folder in folders))
+        async with observer.event_stream.events(Disconnected) as disconnections:
+            tasks.start_soon(nodes.restart, name)
+            await anext(disconnections)
+        for folder in folders:
+            await trio.Path(folder / "stop").touch()
+
+
+async def test_each_tell_arrives_when_clients_restart_with_their_nodes(tmp_path: Path) -> None:
+    """K10."""
+    nodes = RealNodes(tmp_path, "tests.client.diary:serve")
+    async with nodes.running():
+        for name in NAMES:
+            await restart_with_clients(nodes, name, [tmp_path / f"clients of {name}" / kind for kind in ("async", "sync")])
