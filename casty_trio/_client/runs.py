@@ -17,9 +17,9 @@ from msgspec.structs import replace
 from casty_trio._actors.tracing.switch import untraced
 from casty_trio._base.failures import ClosedDuringAskError, describe_error
 from casty_trio._base.refs.address import ActorAddress
+from casty_trio._client.contact_stream import ContactStream
 from casty_trio._client.refs import PAUSE, ClientRefs, ClusterRef
 from casty_trio._client.runtime import ClientRuntime, log
-from casty_trio._client.streams import ContactStream
 from casty_trio._durable.engine.store_calls import RETRY
 from casty_trio._durable.entities.gateway import EntityGateway
 from casty_trio._stores.member_directory import StoreDirectory

@@ -21,7 +21,8 @@ from casty_trio import (
     ShardEnvelope,
     Terminated,
 )
-from casty_trio._client.streams import SETTLED, NodeStream
+from casty_trio._client.node_stream import NodeStream
+from casty_trio._client.stream_router import SETTLED
 from casty_trio._wire.transport.link import Link
 from casty_trio.errors import AskError, AskTimeoutError, HandshakeError, OutcomeUnknownError
 from casty_trio.settings import ShardingSettings

@@ -9,7 +9,8 @@ import trio.testing
 
 from casty_trio._base.interfaces.events import TopologySnapshot
 from casty_trio._base.interfaces.member import Member, MemberStatus
-from casty_trio._client.streams import SETTLED, NodeStream, StreamRouter
+from casty_trio._client.node_stream import NodeStream
+from casty_trio._client.stream_router import SETTLED, StreamRouter
 from casty_trio.settings import Settings
 
 CONTACT, OTHER = (Member(number, f"node-{number}", 25_520, f"n{number}", (), MemberStatus.UP) for number in (1, 2))

@@ -1,0 +1,346 @@
+"""The connection of a client to its contact, and the change to the next contact.
+
+The contact is the node that sends the client the state of the cluster, and that passes messages on to other nodes.
+
+```text
+SEARCHING --a node accepts--> SUBSCRIBING --STATE arrives--> CONNECTED
+    ^                              |                          |     |
+    +------ the connection ends ---+--------------------------+     | the node leaves, or was removed
+    |                                                               v
+    +------ the relay is over ------- RELAYING <--it is closed-- LEAVING
+```
+
+A leaving contact *relays* the client's last messages to other nodes. Newer messages must not overtake them through the next
+contact, so they wait. The relay is over when the contact sends ``RELAY_DONE``, or `REDIRECT` seconds after the last message.
+The client closes the connection when the relay is over and all asks have their replies, or after `LAST_REPLIES_TIMEOUT`.
+So RELAYING takes time only if the node closes first. The end of the client's block leads from each state to CLOSED.
+
+| state       | a new tell               | an ask that was written | the end of the block, if tells are buffered    |
+| ----------- | ------------------------ | ----------------------- | ---------------------------------------------- |
+| SEARCHING   | is buffered (1)          | has ended (3)           | waits for CONNECTED (4)                        |
+| SUBSCRIBING | is buffered (1)          | has ended (3)           | waits for CONNECTED (4)                        |
+| CONNECTED   | is written (2)           | waits for its reply     | writes them, within ``close_timeout``          |
+| LEAVING     | is buffered (2)          | waits for its reply     | waits for the next state                       |
+| RELAYING    | is buffered (2)          | has ended (3)           | waits for the next state                       |
+| CLOSED      | is dropped, with warning | fails with the link     | drops the remaining ones, with a warning       |
+
+1. If `ClientSettings.buffer` tells wait already, the oldest is dropped with a warning. Those from LEAVING and RELAYING do
+   not count.
+2. Only the bytes of `LinkSettings.queue` limit these tells. Beyond that, tells are dropped with a warning.
+3. When its connection ended, it has failed with `OutcomeUnknownError`, or was sent again if its entity is durable.
+4. The wait ends `LAST_SEARCH` seconds after the start of the search. The next state is then CLOSED.
+
+A new ask is written or buffered like a tell, and waits until its own timeout. The buffer is written in order on entering
+CONNECTED. The end of the block goes to CLOSED without waiting if no tell is buffered, or if a cancel scope has ended it.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable
+from contextlib import suppress
+from enum import Enum, auto
+from functools import partial
+from typing import Final
+
+import anyio
+from anyio.lowlevel import checkpoint
+
+from casty_trio._base.deadlines import ScheduledCall
+from casty_trio._base.errors import LinkClosedError, LinkFullError
+from casty_trio._base.failures import ClosedDuringAskError
+from casty_trio._base.interfaces.events import Connected, Disconnected
+from casty_trio._base.logs import Log, library_logger
+from casty_trio._base.refs.address import format_address
+from casty_trio._client.contact_points import Contact, ContactFinder
+from casty_trio._client.runtime import ClientRuntime
+from casty_trio._client.streams import REDIRECT, OnFrame, Stream, buffered_message, is_reply_frame, is_tell
+from casty_trio._wire.transport import messages
+from casty_trio._wire.transport.frames import FrameKind
+from casty_trio._wire.transport.link import Link
+from casty_trio._wire.transport.message_buffer import BufferedMessage
+from casty_trio.errors import (
+    MailboxFullError,
+    OutcomeUnknownError,
+    ReconnectTimeoutError,
+    SystemClosedError,
+)
+
+log: Log = library_logger("client")
+
+IDLE_CHECK: Final = 0.05
+"""Seconds between two checks whether a leaving contact has replied to all asks."""
+
+LAST_REPLIES_TIMEOUT: Final = 5.0
+"""Seconds that a leaving contact has to reply to all asks. Until then, new messages for the contact are buffered."""
+
+LAST_BYTES: Final = 12.0
+"""Seconds that a leaving contact has to read all bytes that were written to it. Then it closes the connection."""
+
+LAST_SEARCH: Final = 3.0
+"""Seconds from the start of a search for a contact in which tells delay the end of the block. All nodes may be gone."""
+
+CONTACT_CHANGE_TIMEOUT: Final = LAST_REPLIES_TIMEOUT + LAST_BYTES + LAST_SEARCH
+"""The most seconds for which the end of the block waits for the next contact."""
+
+
+class ContactState(Enum):
+    """The states of a `ContactStream`; see the table above."""
+
+    SEARCHING = auto()
+    SUBSCRIBING = auto()
+    CONNECTED = auto()
+    LEAVING = auto()
+    RELAYING = auto()
+    CLOSED = auto()
+
+
+class ContactStream(Stream):
+    """The connection to the current contact: a node that has sent the state of the cluster.
+
+    Attributes:
+        connections: the number of connections so far.
+        on_frame: called with each frame from the contact, or from a node with a direct connection.
+        on_connect: called with the connection to each new contact.
+        on_disconnect: called after the end of each connection.
+        last_unconfirmed: returns when the client last sent the contact a message whose arrival no reply has confirmed.
+    """
+
+    on_connect: Callable[[Link], None]
+    on_disconnect: Callable[[], None]
+    last_unconfirmed: Callable[[], float]
+    _timer: ScheduledCall  # ends the connection if no state arrives in time, and later if the node leaves
+
+    def __init__(self, runtime: ClientRuntime, finder: ContactFinder, on_frame: OnFrame) -> None:
+        super().__init__(runtime)
+        self.on_frame: OnFrame = on_frame
+        self.connections: int = 0
+        self._finder = finder
+        self._contact: Contact = ("", 0)
+        self._state = ContactState.SEARCHING
+        self._announced: Connected | None = None  # the event that was published for the current connection
+        self._end_reason = "the client has left its block"
+        self._relays_until = -math.inf  # until then, a leaving contact may still be passing messages on
+        self._replies_until = -math.inf  # until then, the client waits for the replies of a leaving contact
+        # The messages that were buffered while the client waited for a leaving contact. The client has chosen to hold them
+        # back, so they do not count towards `ClientSettings.buffer`. Only `LinkSettings.queue` limits them.
+        self._held_back = 0
+        self._drops_messages = False  # whether the log says that messages are dropped until there is a contact
+
+    @property
+    def connected(self) -> Connected | None:
+        """The event that describes the current contact; None until a node has sent the state of the cluster."""
+        return self._announced if self._active_link is not None else None
+
+    def _enter(self, state: ContactState) -> None:
+        """Change the state. CLOSED is final, although the last connection or a dial may still cause events."""
+        if self._state is not ContactState.CLOSED:
+            self._state = state
+
+    def _buffer_or_reroute(self, message: BufferedMessage) -> None:
+        if self._state is ContactState.CLOSED:
+            raise LinkClosedError(self._end_reason)
+        if self._state is ContactState.LEAVING and self.link is not None and is_reply_frame(message):
+            with suppress(LinkClosedError, LinkFullError):  # the ask of the node would end with this connection
+                self.link.write(message.kind, message.body)
+                return
+        if self._state in (ContactState.LEAVING, ContactState.RELAYING):
+            self._held_back = self._buffer.count + 1
+        # The count can be larger still if the last connection has left many messages.
+        limit = max(self._runtime.settings.client.buffer + self._held_back, self._buffer.count)
+        if message.ask and not limit:
+            self._drop(message, MailboxFullError("there is no contact"))
+            return
+        self._buffer.add(message)
+        if not message.ask:
+            self._trim(limit)
+
+    def _trim(self, limit: int) -> None:
+        """Drop the oldest buffered tells until at most ``limit`` are left, and they fit into a connection's queue."""
+        while self._buffer.count > limit or self._buffer.overflowing:
+            if not self._drops_messages:
+                self._drops_messages = True
+                log.warning(
+                    "messages are dropped until there is a contact, because the buffer is full "
+                    "(see ClientSettings.buffer and LinkSettings.queue)"
+                )
+            kept = self._buffer.count - 1
+            reason = f"{kept} messages wait for a contact already" if kept else "there is no contact"
+            self._drop(self._buffer.take_oldest(), MailboxFullError(reason))
+
+    def _drop_all(self) -> None:
+        if tells := sum(map(is_tell, self._buffer)):
+            log.warning("unsent tells are dropped (%d): %s", tells, self._end_reason)
+        for message in self._buffer.take():
+            self._drop(message, SystemClosedError(self._end_reason))
+
+    async def send(self, kind: int, body: bytes) -> None:
+        if self._active_link is None:
+            self._buffer.check(body)
+            await checkpoint()  # there may be a connection afterwards
+        while self._state is not ContactState.CLOSED:
+            link = self._active_link
+            if link is not None and link is self._full_link:
+                if await self._send_behind_backlog(kind, body):
+                    return
+                continue
+            if link is not None:
+                with suppress(LinkClosedError):
+                    await link.send(kind, body)
+                    return
+            elif self._has_room(buffered_message(kind, body)):
+                break
+            if self._active_link is link:
+                await self._changed.wait()
+                # Later messages must not overtake this one on another stream.
+                self.flushed_at: float = anyio.current_time()
+        self.write(kind, body)
+
+    def _has_room(self, message: BufferedMessage) -> bool:
+        """Whether the buffer takes a message without dropping another one."""
+        return self._buffer.count < self._runtime.settings.client.buffer and self._buffer.fits(message)
+
+    # --- Connections ------------------------------------------------------------------------------------------------------
+
+    async def run(self, connection: tuple[Contact, Link] | None) -> None:
+        """Use the first connection, if there is one, and reconnect when it ends, until the client leaves its block.
+
+        Raises:
+            ReconnectTimeoutError: there was no contact for ``reconnect_timeout`` seconds.
+        """
+        reconnect_timeout = self._runtime.settings.client.reconnect_timeout
+        try:
+            while True:
+                if connection is not None:
+                    await self._use(*connection)
+                if self._state is ContactState.CLOSED:
+                    break
+                if self._state is ContactState.RELAYING:
+                    await anyio.sleep_until(self._relays_until)
+                    self._enter(ContactState.SEARCHING)
+                connection = await self._finder.connect(reconnect_timeout, is_first=False)
+        except ReconnectTimeoutError as error:  # also log it: the block may run in a thread that nobody waits for
+            self._end_reason = self._runtime.failure = f"{error}: make a new client"
+            log.error("the client ends: %s", self._end_reason)
+            raise
+        finally:  # also when cancelled or failed
+            self._enter(ContactState.CLOSED)
+            self._drop_all()
+            self._asks.fail_all(ClosedDuringAskError(self._end_reason))
+            self._wake_senders()
+            self.ended.set()
+
+    async def _use(self, contact: Contact, link: Link) -> None:
+        """Subscribe to the state of the cluster on a new connection, and handle its frames until it ends."""
+        self._contact = contact
+        self._enter(ContactState.SUBSCRIBING)
+        self.link: Link | None = link
+        self.connections += 1
+        with suppress(LinkClosedError):  # `run` reports the end of the connection
+            link.write_control(FrameKind.SUBSCRIBE, b"")
+        timeout = self._runtime.settings.client.establishing
+        silent = f"it has not sent the state of the cluster within {timeout:g} s: it may be in none"
+        self._timer = self._runtime.call_later(timeout, partial(link.abandon, silent))
+        try:
+            reason = await link.run(partial(self.on_frame, self, link))
+        finally:
+            last_state = self._state
+            announced = self._announced
+            self._enter(ContactState.RELAYING if anyio.current_time() < self._relays_until else ContactState.SEARCHING)
+            self._timer.close()
+            self.on_disconnect()
+            # A leaving node may still be listed as a member, under another address than the dialled one.
+            if last_state is ContactState.LEAVING:
+                self._finder.mark_failed((link.peer.host, link.peer.port))
+            self._finder.mark_failed(contact)
+            is_closed = last_state is ContactState.CLOSED
+            ended = "the client left its block" if is_closed else f"the connection to {link.peer_name} ended"
+            self._end_link(f"{ended} before a reply came")
+            self._announced = None
+            self._wake_senders()
+        if announced is not None:
+            self._finder.lost_at = anyio.current_time()
+            self._runtime.events.publish(Disconnected, link.peer_name, *contact, reason)
+        if not is_closed:
+            # A leaving node closes a new connection in an orderly way, before it has sent the state of the cluster.
+            is_planned = last_state is ContactState.LEAVING or (announced is None and link.error is None)
+            level = logging.INFO if is_planned else logging.WARNING
+            log.log(level, "the connection to %s ended: %s", link.peer_name, reason)
+
+    def on_state(self) -> None:
+        """Complete a new connection when its node first sends the cluster's state. Later calls do nothing.
+
+        This sends the buffered messages, and publishes `Connected`.
+        """
+        link = self.link
+        if link is None or self._state is not ContactState.SUBSCRIBING:
+            return
+        self._enter(ContactState.CONNECTED)
+        self._announced = Connected(link.peer_name, *self._contact)
+        self._finder.mark_working(self._contact)
+        self._timer.close()
+        log.info("connected to %s at %s", link.peer_name, format_address(*self._contact))
+        self._drops_messages = False
+        self._held_back = 0
+        self.on_connect(link)
+        self._flush(link)
+        self._wake_senders()
+        self._runtime.events.publish(Connected, link.peer_name, *self._contact)
+
+    def on_removed(self) -> None:
+        """Handle the removal of the contact from the cluster: start to switch to another contact.
+
+        Asks to entities that were sent on this connection get `OutcomeUnknownError`. Asks to plain actors stay open,
+        because these actors may still reply.
+        """
+        error = OutcomeUnknownError("the contact was removed from the cluster")
+        self._asks.fail_all(error, lambda ask: hasattr(ask.target, "shard_type") and self._has_written(ask))
+        self.on_leaving()
+
+    def _redirect_later(self) -> None:
+        self._enter(ContactState.LEAVING)
+        self._relays_until = self.last_unconfirmed() + REDIRECT
+        self._replies_until = self._runtime.actors.clock() + LAST_REPLIES_TIMEOUT
+        self._close_when_idle()
+
+    def on_relay_done(self) -> None:
+        if self._state is ContactState.LEAVING:
+            self._relays_until = -math.inf
+            self._timer.close()
+            self._close_when_idle()
+
+    def _close_when_idle(self) -> None:
+        """Close the connection to a leaving contact when it has replied to all asks, or after `LAST_REPLIES_TIMEOUT`.
+
+        The client then connects to another node. Messages through that node must not overtake the tells that the leaving
+        one still passes on. So the connection also stays until the contact confirms their arrival, but at most for
+        `REDIRECT` seconds after the last unconfirmed message.
+        """
+        # A client that follows a shared value or an entity, or uses a workflow, asks the next contact again.
+        repeated = messages.FollowValue, messages.ShardQuery, messages.RunFrame
+        asks = [ask for ask in self._asks.open.values() if not isinstance(ask.message, repeated)]
+        now = self._runtime.actors.clock()
+        if now < self._replies_until and (now < self._relays_until or any(map(self._has_written, asks))):
+            self._timer = self._runtime.call_later(IDLE_CHECK, self._close_when_idle)
+        elif self.link is not None:
+            self.link.close("the node leaves", LAST_BYTES)
+
+    async def wait_for_held_tells(self) -> None:
+        """Wait for the next contact if tells are buffered, because `close` would drop them."""
+        with anyio.move_on_after(CONTACT_CHANGE_TIMEOUT) as scope:
+            while self._state not in (ContactState.CONNECTED, ContactState.CLOSED) and any(map(is_tell, self._buffer)):
+                if self._state is not ContactState.LEAVING:
+                    search_started_at = max(self._finder.lost_at, self._relays_until)
+                    scope.deadline = min(scope.deadline, search_started_at + LAST_SEARCH)
+                await self._changed.wait()
+
+    async def close(self) -> None:
+        """Write all queued messages, and close the connection. Later messages are refused."""
+        self._enter(ContactState.CLOSED)
+        if self.link is None:
+            self._drop_all()
+        else:
+            self._end_backlog(lambda message: not message.ask)
+            self.link.close("the client leaves")
+            await self.ended.wait()

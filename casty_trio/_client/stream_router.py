@@ -1,0 +1,294 @@
+"""Chooses the connection for each message of a client, so that no message overtakes an earlier one.
+
+The router also owns the direct connections. It replaces a lost one at the next message, or soon if the client has actors,
+because nodes may have refs to them.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from typing import Final
+
+import anyio
+import msgspec
+
+from casty_trio._actors.objects.stream_reader import StreamAsk
+from casty_trio._base.interfaces.events import TopologySnapshot
+from casty_trio._base.interfaces.member import Member
+from casty_trio._base.refs.address import ActorAddress
+from casty_trio._base.refs.entity import shard_of
+from casty_trio._base.restart_strategies import Backoff
+from casty_trio._client.asks import ClientAsk
+from casty_trio._client.contact_points import SERVING
+from casty_trio._client.contact_stream import ContactStream
+from casty_trio._client.node_stream import NodeStream
+from casty_trio._client.runtime import ClientRuntime
+from casty_trio._client.streams import REDIRECT, Stream
+from casty_trio.errors import (
+    UnknownActorError,
+)
+
+SETTLED: Final = 2.0
+"""Seconds after which a message has arrived, or never will."""
+
+REDIAL: Final = Backoff(1.0, 600.0, jitter=0.5)
+"""The time before the client dials a node again after a direct connection has ended, or could not be made."""
+
+
+class StreamPin(msgspec.Struct, eq=False):
+    """Keeps the messages for one shard, or for the actors of one node, on the same connection to preserve their order.
+
+    Another connection could be faster, and a new message would overtake older ones. So the connection changes only when no
+    message is on its way. These events end the way of the last message:
+
+    | event | the earlier messages |
+    | --- | --- |
+    | its reply arrives, or its generator starts | have arrived, too |
+    | `SETTLED` seconds pass | have arrived, or never will |
+    | it is the call of a generator, and a node returns it | may still be on their way |
+
+    Attributes:
+        stream: the connection.
+        sent_at: when the last message was sent; minus infinity if it has arrived.
+        unreturnable_at: the same for the last message that no node can return, which is any but the call of a generator.
+        last_ask: the number of the last message if that is an ask; otherwise 0.
+    """
+
+    stream: Stream
+    sent_at: float
+    unreturnable_at: float
+    last_ask: int = 0
+
+    def on_reply(self, ask: int) -> None:
+        """Record the reply to the ask with the number ``ask``.
+
+        If that ask was the last message sent to this shard or node, all messages to it count as delivered. The next message
+        may therefore use another connection without breaking the order.
+        """
+        if ask == self.last_ask:
+            self.sent_at = -math.inf
+            self.unreturnable_at = -math.inf
+
+    def on_return(self, ask: int) -> None:
+        """Record that a node has returned the call of a generator, which then counts as never sent.
+
+        Otherwise, its attempts would keep the shard pinned to the leaving node that returns them.
+        """
+        if ask == self.last_ask:
+            self.sent_at = self.unreturnable_at
+
+    def may_change(self, now: float) -> bool:
+        """Whether the next message to this shard or node can use another connection without overtaking a message.
+
+        All messages sent on ``self.stream`` must count as delivered: because of a reply, or after `SETTLED` seconds.
+        """
+        stream = self.stream
+        if now - self.sent_at < SETTLED or now - stream.flushed_at < SETTLED or stream.buffered:
+            return False
+        return self.sent_at == -math.inf or stream.link is None or not stream.link.pending_bytes
+
+
+class StreamRouter:
+    """Chooses the stream for a message: a direct one to the node of the entity or actor, or the contact's.
+
+    Messages use the contact if it is the node itself, if the shard has no node yet, or if the node accepts no clients or
+    could not be reached recently. A `StreamPin` delays changes of the stream, so that no message overtakes earlier ones.
+
+    Attributes:
+        contact: the stream to the contact.
+        spread: the sharded types that have, or had, shards on other nodes than the contact, and since when. Before that, all
+            their messages went through the contact. The time is minus infinity if the client has sent no messages before.
+    """
+
+    def __init__(self, runtime: ClientRuntime, contact: ContactStream) -> None:
+        self.contact: ContactStream = contact
+        self.spread: dict[str, float] = {}
+        self._runtime = runtime
+        self._shard_homes: dict[str, tuple[Member | None, ...]] = {}
+        self._contact_uid = 0
+        self._members: dict[int, Member] = {}  # the members that can be dialled, by uid
+        self._streams: dict[int, NodeStream] = {}
+        self._pins: dict[tuple[str, int], StreamPin] = {}  # by type and shard, or by "" and the uid of a node
+        # Nodes to which a connection has ended, by uid: how many dials have failed since, and when to dial again.
+        self._lost: dict[int, tuple[int, float]] = {}
+        self._told_at = -math.inf  # the time of the last tell that `to_contact` has routed
+        self._closing = False
+        contact.last_unconfirmed = self._last_unconfirmed
+
+    def __len__(self) -> int:
+        """The number of direct connections."""
+        return len(self._streams)
+
+    def num_shards_of(self, shard_type: str) -> int:
+        """The number of shards of a sharded type; 0 until a node has sent the state of the cluster.
+
+        Raises:
+            UnknownActorError: the cluster has no such type.
+        """
+        if not self._contact_uid:
+            return self._runtime.num_shards.setdefault(shard_type, 0)
+        if shard_type not in self._shard_homes:
+            raise UnknownActorError(f"the cluster has no sharded type {shard_type!r}")
+        return self._runtime.num_shards[shard_type]
+
+    def update(self, topology: TopologySnapshot, members: Iterable[Member], contact_uid: int) -> None:
+        """Update the routes from a new state of the cluster. ``members`` are the reachable ones that accept clients."""
+        is_first = not self._contact_uid
+        now = anyio.current_time()
+        self._shard_homes = dict(topology.shard_homes)
+        for name, homes in self._shard_homes.items():
+            self._runtime.num_shards[name] = len(homes)
+            if name not in self.spread and any(home is not None and home.uid != contact_uid for home in homes):
+                self.spread[name] = -math.inf if is_first else now
+        self.spread = {name: since for name, since in self.spread.items() if name in self._shard_homes}
+        if self._contact_uid != contact_uid and not is_first:
+            self._lost[self._contact_uid] = (0, now)  # the old contact may have refs to actors of this client, see `_reopen`
+        self._contact_uid = contact_uid
+        self._update_members(members, {member.uid for member in topology.members}, now)
+
+    def _update_members(self, members: Iterable[Member], uids: set[int], now: float) -> None:
+        """Replace the members that can be dialled, and forget types and nodes that are gone.
+
+        Parameters:
+            members: those that can be dialled.
+            uids: the uids of all members.
+            now: the current time.
+        """
+        self._members = {member.uid: member for member in members}
+        # The uid 0 stands for the addresses that only the contact can resolve.
+        known = {*self.spread, *uids, 0}
+        self._pins = {key: pin for key, pin in self._pins.items() if (key[0] or key[1]) in known}
+        self._lost = {uid: lost if uid in self._members else (0, now) for uid, lost in self._lost.items() if uid in uids}
+        for uid, stream in list(self._streams.items()):
+            if uid in uids and uid not in self._members:  # a node that has left closes the connection itself
+                stream.close("the node cannot be reached, or takes no clients", flush=False)
+        if self._lost:
+            self._runtime.call_later(REDIAL.delay(1, self._runtime.env.rng), self._reopen)
+
+    def to_entity(self, shard_type: str, entity_id: str, ask: ClientAsk | None) -> Stream:
+        """Choose the connection for a message to an entity: directly to its shard's node if possible, else the contact.
+
+        ``ask`` is None for a tell.
+        """
+        if shard_type not in self.spread:
+            return self.contact
+        homes = self._shard_homes[shard_type]
+        shard = shard_of(entity_id, len(homes))
+        if ask is not None and ask.returned_at is not None and self._runtime.actors.clock() - ask.returned_at >= SETTLED:
+            # The messages before this stream have arrived by now. Later ones may keep the pin on the leaving node for long.
+            return self._to_member(homes[shard])
+        return self._pinned((shard_type, shard), homes[shard], ask)
+
+    def to_contact(self, ask: ClientAsk | None) -> Stream:
+        """Return the contact's connection, for a message that has no other way. ``ask`` is None for a tell."""
+        if ask is None:
+            self._told_at = self._runtime.actors.clock()
+        return self.contact
+
+    def _last_unconfirmed(self) -> float:
+        """When the contact last got a message whose arrival no reply has confirmed; minus infinity if there is none."""
+        pinned = [pin.sent_at for pin in self._pins.values() if pin.stream is self.contact]
+        # Until a type was spread, its messages went to the contact without a pin.
+        return max([self._told_at, *self.spread.values(), *pinned])
+
+    def to_node(self, address: ActorAddress, ask: ClientAsk | None) -> Stream:
+        """Choose the connection for a message to an actor's address: directly to its node if possible, else the contact.
+
+        ``ask`` is None for a tell.
+        """
+        uid = address.uid
+        if not uid:
+            place = (address.host, address.port)
+            uid = next((each.uid for each in self._members.values() if each.address == place), 0)
+        stream = self._streams.get(uid)
+        if uid not in self._members and stream is not None and stream.link is not None:
+            return stream  # the node has left, and finishes its work
+        return self._pinned(("", uid), self._members.get(uid), ask)
+
+    def _pinned(self, key: tuple[str, int], member: Member | None, ask: ClientAsk | None) -> Stream:
+        """Return the connection for the next message to the destination ``key``, so that its messages stay in order.
+
+        ``key`` is ``(shard type, shard)`` or ``("", node uid)``. While messages to ``key`` may be in flight, the result is
+        the connection that carries them. Otherwise, it is the connection to ``member``, or to the contact if ``member`` is
+        None.
+
+        ``ask`` is None for a tell. A reply to ``ask`` proves that the messages sent to ``key`` before it have arrived.
+        """
+        now = self._runtime.actors.clock()
+        pin = self._pins.get(key)
+        if pin is None:
+            since = self.spread.get(key[0], -math.inf)
+            stream = self.contact if since > -math.inf else self._to_member(member)  # the contact may hold earlier messages
+            pin = self._pins[key] = StreamPin(stream, since, since)
+        if pin.may_change(now):
+            pin.stream = self._to_member(member)
+        pin.sent_at = now
+        if ask is None or type(ask.slot) is not StreamAsk:
+            pin.unreturnable_at = now
+        pin.last_ask = 0
+        if ask is not None:
+            pin.last_ask = ask.number
+            ask.on_reply = pin.on_reply
+            ask.on_return = pin.on_return
+        return pin.stream
+
+    def _to_member(self, member: Member | None) -> Stream:
+        """Return the direct connection to a member, and open it if necessary.
+
+        Returns the connection to the contact if ``member`` is None, accepts no clients, or could not be reached recently.
+        """
+        if member is None or member.uid == self._contact_uid or member.uid not in self._members:
+            return self.contact
+        stream = self._streams.get(member.uid)
+        failures, dial_at = self._lost.get(member.uid, (0, -math.inf))
+        if stream is None:
+            if self._closing or not self._runtime.is_open or self._runtime.actors.clock() < dial_at:
+                return self.contact
+            stream = NodeStream(self._runtime, self.contact, member, self._unpin, self._on_end)
+            self._runtime.start_soon(stream.run, f"stream to {member.node_id}")
+            self._streams[member.uid] = stream  # not before `start_soon`, which raises if no event loop runs
+        if failures and stream.link is None:
+            return self.contact  # the last dial has failed, so messages do not wait for this one
+        return stream
+
+    def _on_end(self, stream: NodeStream) -> None:
+        """Forget a stream that has ended, and dial the node again later."""
+        uid = stream.member.uid
+        self._streams.pop(uid, None)
+        failures = 0 if stream.link is not None else self._lost.get(uid, (0, 0.0))[0] + 1
+        delay = REDIAL.delay(failures + 1, self._runtime.env.rng)
+        self._lost[uid] = (failures, anyio.current_time() + delay)
+        self._runtime.call_later(delay, self._reopen)
+
+    def _reopen(self) -> None:
+        """Reopen lost direct connections if the client has actors, because nodes cannot dial a client to reach them."""
+        for uid in list(self._lost) if self._runtime.actors.meters.actors else ():
+            if uid in self._members and self._members[uid].status in SERVING:
+                self._to_member(self._members[uid])
+
+    def _unpin(self, stream: NodeStream) -> None:
+        """Route through the contact all shards whose messages have used the direct connection ``stream``.
+
+        Messages for plain actors keep using ``stream`` as long as it is connected.
+        """
+        for (shard_type, _), pin in self._pins.items():
+            if pin.stream is stream and (shard_type or stream.link is None):
+                pin.stream = self.contact
+                pin.sent_at = anyio.current_time()
+                pin.unreturnable_at = pin.sent_at
+                pin.last_ask = 0
+
+    async def wait_for_held_tells(self) -> None:
+        """Wait until the tells that are held back for leaving nodes have been passed to the contact."""
+        with anyio.move_on_after(REDIRECT):
+            for stream in list(self._streams.values()):
+                await stream.wait_for_held_tells()
+
+    async def close(self) -> None:
+        """Write all queued messages, and close the direct connections."""
+        self._closing = True
+        for stream in self._streams.values():
+            stream.close("the client leaves", flush=True)
+        for stream in list(self._streams.values()):
+            await stream.ended.wait()
