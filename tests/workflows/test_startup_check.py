@@ -4,6 +4,7 @@ import pytest
 
 from casty_trio.errors import UsageError
 from casty_trio.testing import TestSystem
+from tests.helpers.event_loops import only_on_asyncio
 from tests.workflows.office import Job, Plan
 
 pytestmark = pytest.mark.anyio
@@ -21,3 +22,11 @@ async def test_library_that_lacks_a_function_is_refused(entity_system: TestSyste
         patch.setattr("anyio.current_effective_deadline", None)
         with pytest.raises(UsageError, match="workflows cannot run in this process"):
             entity_system.serve(Job, Plan())
+
+
+@only_on_asyncio
+async def test_node_on_asyncio_needs_no_private_name_of_trio(entity_system: TestSystem) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        # Trio itself needs its variable, so the test removes our only access to it.
+        patch.delattr("casty_trio._workflows.loop.workflow_loop._trio_thread_state")
+        entity_system.serve(Job, Plan())
