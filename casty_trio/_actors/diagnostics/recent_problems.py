@@ -5,13 +5,12 @@ from __future__ import annotations
 from collections import OrderedDict, deque
 from collections.abc import Callable
 from pathlib import PurePath
-from traceback import walk_tb
 from typing import Final
 
 import msgspec
 
 from casty_trio._base.event_loop.interface import module_of
-from casty_trio._base.failures import describe_error, shortened
+from casty_trio._base.failures import describe_error, shorten_tracebacks, shortened, traceback_entries
 
 LIBRARIES: Final = frozenset({"trio", "casty_trio", "anyio", "asyncio", "uvloop", "outcome", "contextlib"})
 """The packages whose lines do not count as lines of the program."""
@@ -71,6 +70,8 @@ class RecentProblems:
         self.method_of: Callable[[object], str] = lambda message: ""
 
     def add_failure(self, path: str, failure: Exception) -> None:
+        """Remember a failure. Each report starts here, so this also shortens a traceback that keeps growing."""
+        shorten_tracebacks(failure)
         path = path[:MAX_PATH_LENGTH]
         now = self._wall_time()
         last = self._failures.pop(path, None)
@@ -87,9 +88,10 @@ class RecentProblems:
 
     def _place_of(self, failure: Exception) -> str:
         """The file, line and function of the user's code that is innermost in the traceback; empty if there is none."""
-        for frame, line in reversed(list(walk_tb(failure.__traceback__))):
-            if module_of(frame).partition(".")[0] not in LIBRARIES:
-                return shortened(f"{PurePath(frame.f_code.co_filename).name}:{line} in {frame.f_code.co_qualname}")
+        for entry in reversed(traceback_entries(failure)):
+            if module_of(entry.tb_frame).partition(".")[0] not in LIBRARIES:
+                code = entry.tb_frame.f_code
+                return shortened(f"{PurePath(code.co_filename).name}:{entry.tb_lineno} in {code.co_qualname}")
         return ""
 
     def failures(self) -> dict[str, RecentFailure]:
