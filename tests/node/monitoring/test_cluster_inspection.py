@@ -16,7 +16,7 @@ from casty_trio._node.monitoring.problem_detection import find_problems
 from casty_trio.errors import ActorFailedError, AskTimeoutError, RequestRefusedError, SettingsError
 from casty_trio.settings import AccessSettings
 from casty_trio.testing import Simulation
-from tests.cluster.membership.simulated_clusters import run
+from tests.cluster.membership.simulated_clusters import NAME, cluster, run
 from tests.durable.entities.notebooks import Notebook
 from tests.durable.entities.test_clusters import notebooks
 from tests.wire.transport.authority import Authority
@@ -124,6 +124,27 @@ async def test_permission_can_name_certificates(tmp_path: Path) -> None:
         async with connect(tls=config("client", "anne")) as anne:
             with pytest.raises(RequestRefusedError, match="may not inspect"):
                 await anne.inspector.cluster()
+
+
+@pytest.mark.parametrize("permission", [True, ("ann", "bob")])
+def test_log_of_an_action_names_the_certificate(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, permission: bool | tuple[str, ...]
+) -> None:
+    caplog.set_level("INFO", "casty_trio.cluster")
+    ca = Authority(tmp_path)
+    own, ann = (
+        tls.Config.from_paths(ca.write(role, ca.issue(f"casty://{NAME}/{role}{name}", kind=role)), ca.cafile)
+        for role, name in (("node", ""), ("client", "/ann"))
+    )
+
+    async def scenario(sim: Simulation) -> None:
+        async with cluster(sim, "n1", "n2", tls=own, settings=AccessSettings(client_operate=permission)) as nodes:
+            await nodes.form("n1", "n2")
+            async with ClusterClient([nodes.systems["n1"].address], NAME, tls=ann, env=sim.env("client")) as client:
+                await client.inspector.drain("n2")
+
+    run(scenario)
+    assert f"with the certificate casty://{NAME}/client/ann " in caplog.text
 
 
 def test_one_name_is_no_permission() -> None:
