@@ -255,3 +255,13 @@ groups:
         annotations:
           summary: Stored messages could not be handled. `casty-trio state messages STORE --set-aside` lists them.
           description: They are not lost. Deploy a correction, and use `casty-trio state retry STORE NUMBER`.
+
+      # If you renew certificates less than a week before their end, lower this limit.
+      - alert: CastyCertificateExpires
+        expr: casty_certificate_expiry_timestamp_seconds - time() < 7 * 86400
+        labels: { severity: warning }
+        annotations:
+          summary: "The certificate of {{ $labels.node }}, or an authority above it, ends within a week or has ended. Renew it."
+          description: >-
+            After the end, the node gets no new connections. If you have replaced its files already, its log says why it
+            does not use them. Check the certificates of clients, too: they warn only in their own logs.

@@ -242,3 +242,17 @@ tests:
       - eval_time: 5m
         expr: count by (alertname, type) (max_over_time(ALERTS{alertstate="firing"}[5m]))
         exp_samples: [{ labels: '{alertname="CastySingletonDown", type="failing"}', value: 1 }]
+
+  - name: a certificate fires from a week before its end until it is renewed, and also after its end
+    interval: 1m
+    input_series: # the clock starts at 0, and 605400 seconds are a week and ten minutes
+      - { series: 'casty_certificate_expiry_timestamp_seconds{node="renewed"}', values: 605400x15 7776000x5 }
+      - { series: 'casty_certificate_expiry_timestamp_seconds{node="expired"}', values: _x18 60x2 }
+    promql_expr_test:
+      - { eval_time: 9m, expr: ALERTS, exp_samples: [] }
+      - eval_time: 11m
+        expr: count by (alertname, node) (ALERTS{alertstate="firing"})
+        exp_samples: [{ labels: '{alertname="CastyCertificateExpires", node="renewed"}', value: 1 }]
+      - eval_time: 20m
+        expr: count by (node) (ALERTS{alertstate="firing"})
+        exp_samples: [{ labels: '{node="expired"}', value: 1 }]

@@ -80,6 +80,7 @@ def test_promtool_accepts_the_metrics(cluster: WatchedCluster) -> None:
 def test_rules_and_grafana_name_only_existing_metrics(cluster: WatchedCluster) -> None:
     text = (DEPLOY / "alerts.yaml").read_text() + (DEPLOY / "grafana.json").read_text()
     named = set(re.findall(r"\bcasty_\w+", text)) - {"casty_trio"}
+    named.remove("casty_certificate_expiry_timestamp_seconds")  # needs TLS; see test_certificate_alert.py
     assert named - set(cluster.prometheus.get("label/__name__/values")) == set()
 
 
