@@ -24,6 +24,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from casty_trio._base.env import Env
 from casty_trio._base.refs.address import certificate_uri
 from casty_trio._base.validation import check_count
+from casty_trio._wire.tls import read_secret_file
 from casty_trio.errors import SettingsError
 
 CLOCK_TOLERANCE: Final = timedelta(minutes=5)
@@ -62,7 +63,7 @@ def run(options: argparse.Namespace, env: Env) -> None:
     if is_authority:
         _write(options.out, "ca", make_authority(file_name, at=now, days=options.days))
         return
-    authority = CertifiedKey((options.ca / "ca.pem").read_bytes(), (options.ca / "ca.key").read_bytes())
+    authority = CertifiedKey(*(read_secret_file(f"{file} in --ca", options.ca / file) for file in ("ca.pem", "ca.key")))
     uri = certificate_uri(options.cluster, options.role, options.name or "")
     name = options.name or f"any {options.role} of {options.cluster}"
     made = make_certificate(authority, options.role, [uri], name=name, at=now, days=options.days)

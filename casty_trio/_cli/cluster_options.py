@@ -16,7 +16,7 @@ from casty_trio._cli.state import STORE, create_store
 from casty_trio._client.client import ClusterClient
 from casty_trio._wire.discovery.lookups import parse_address
 from casty_trio._wire.discovery.text_form import DISCOVERIES, from_text
-from casty_trio._wire.tls import Config
+from casty_trio._wire.tls import Config, read_secret_file
 from casty_trio.errors import SettingsError
 
 ClientCommand = Callable[..., Awaitable[int | None]]  # takes the parsed arguments and an `Env`
@@ -60,19 +60,22 @@ def read_credentials(options: argparse.Namespace, env: Env) -> dict[str, Any]:
 
     Raises:
         SettingsError: a secret is missing or empty, or the certificates cannot be used.
-        OSError: a file cannot be read.
     """
-    secrets = {f"--secret-file {path}": path.read_text(encoding="utf-8") for path in options.secret_file}
-    secrets |= {f"--secret-env {name}": env.variable(name) or "" for name in options.secret_env}
+    # Line ends are converted as by `Path.read_text`, with which a program reads the same file.
+    secrets = [
+        (str(path), read_secret_file("--secret-file", path).decode().replace("\r\n", "\n")) for path in options.secret_file
+    ]
+    # The error omits the name of the variable, because `--secret-env $NAME` passes the secret itself.
+    secrets += [("a variable that --secret-env names", env.variable(name) or "") for name in options.secret_env]
     if not secrets and (default := env.variable("CASTY_SECRET")) is not None:
-        secrets["CASTY_SECRET"] = default
-    for where, secret in secrets.items():
+        secrets.append(("CASTY_SECRET", default))
+    for where, secret in secrets:
         if not secret.strip():
-            raise SettingsError(f"{where}: there is no secret")
+            raise SettingsError(f"there is no secret in {where}")
     files = (options.cert, options.ca, options.key)
     if any(files) and not all(files):
         raise SettingsError("--cert, --key and --ca belong together: give all three, or none")
-    return {"secret": list(secrets.values()) or None, "tls": Config.from_paths(*files) if all(files) else None}
+    return {"secret": [secret for _, secret in secrets] or None, "tls": Config.from_paths(*files) if all(files) else None}
 
 
 def run_client_command(

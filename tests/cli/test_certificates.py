@@ -196,3 +196,28 @@ def test_cryptography_is_imported_only_when_it_is_needed() -> None:
     command = [sys.executable, "-W", "error", "-m", "casty_trio", "secret"]
     completed = subprocess.run(command, env=environment, check=True, capture_output=True, text=True)
     SharedSecret(completed.stdout)
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "node --system=shop --secret-file",
+        "node --system=shop --secret-env",
+        "node --system=shop --http=127.0.0.1:0 --http-token-file",
+        "node --system=shop --cert=node-1.pem --ca=ca.pem --key",
+        "cert node --cluster=shop --out=other --ca",
+    ],
+)
+def test_secret_in_place_of_its_path_or_variable_is_not_printed(
+    command: str, certificates: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(certificates)
+    error = error_of(capsys, *command.split(), "hunter2")
+    assert command.rpartition(" ")[2] in error
+    assert "hunter2" not in error
+
+
+def test_key_that_the_shell_has_split_is_not_printed(certificates: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit):
+        run("members", "--system=shop", *f"--key={(certificates / 'web.key').read_text()}".split())
+    assert "unrecognized arguments: <hidden" in capsys.readouterr().err

@@ -298,7 +298,7 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
         uptime: time since the block of the system was entered.
         members: the members of the cluster, this node included.
         loop_lateness: longest delay of the event loop in the last minute.
-        certificate_expires_at: end of the node's TLS certificate, in seconds since 1970; None without TLS.
+        certificate_expires_at: earliest end in the node's certificate chain, in seconds since 1970; None without TLS.
         actors: number of running actors, including entities and those of the library.
         asks: number of ended asks for each of the `ASK_OUTCOMES`: those of this node's own callers, and those that
             clients have sent to this node.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import traceback
 from collections.abc import Callable
 from datetime import timedelta
 from functools import partial
@@ -14,6 +15,8 @@ import anyio
 import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from casty_trio._base.env import Env, RealEnv
 from casty_trio._base.refs.address import certificate_uri, is_valid_for_peer
@@ -67,8 +70,8 @@ def test_unusable_files_raise_settings_error(ca: Authority, tmp_path: Path) -> N
     missing, cut = tmp_path / "missing", tmp_path / "cut"
     cut.write_bytes(ca.certified_key.certificate[:200])
     for files, text in (
-        ((missing, ca.cafile, keyfile), "no certificate can be read from .*missing.*no such file"),
-        ((certfile, missing, keyfile), "no authority can be read from .*missing.*no such file"),
+        ((missing, ca.cafile, keyfile), "certfile .* cannot be read: no such file"),
+        ((certfile, missing, keyfile), "cafile .* cannot be read: no such file"),
         ((certfile, ca.cafile, missing), "no such file"),
         ((certfile, empty, keyfile), "no authority can be read from .*empty"),
         ((certfile, cut, keyfile), "no authority can be read from .*cut: it needs certificates in PEM format"),
@@ -78,6 +81,15 @@ def test_unusable_files_raise_settings_error(ca: Authority, tmp_path: Path) -> N
     ):
         with pytest.raises(SettingsError, match=text):
             Config.from_paths(*files)
+
+
+@pytest.mark.parametrize("argument", ["certfile", "cafile", "keyfile"])
+def test_error_does_not_repeat_a_key_in_place_of_its_path(ca: Authority, argument: str) -> None:
+    own = ca.issue(NODE)
+    path, key = str(ca.write("node", own)), own.key.decode()
+    with pytest.raises(SettingsError, match=argument) as caught:
+        Config.from_paths(**{"certfile": path, "cafile": str(ca.cafile), "keyfile": path, argument: key})
+    assert "PRIVATE KEY" not in "".join(traceback.format_exception(caught.value))
 
 
 def test_key_with_a_password_is_refused_without_a_prompt(ca: Authority, tmp_path: Path) -> None:
@@ -337,3 +349,95 @@ async def test_new_certificate_of_a_few_days_causes_no_warning(ca: Authority, ca
     config = Config.from_paths(ca.write("node", ca.issue(NODE, days=3)), ca.cafile)
     await uris_seen(ca.config(), config)
     assert not caplog.messages
+
+
+# --- Chains of authorities ------------------------------------------------------------
+
+
+def signed(name: str, by: CertifiedKey | None = None, *, days: int = 90) -> CertifiedKey:
+    """Return a certificate with ``days`` left. It is a node's if ``name`` is `NODE`, and otherwise an authority's.
+
+    The command ``cert`` cannot make these: it allows no intermediates, and no certificate that outlives its authority.
+    """
+    key = ec.generate_private_key(ec.SECP256R1())
+    issuer, issuer_key = (_subject(name), key) if by is None else (_read(by)[0].subject, _read(by)[1])
+    end = NOW + timedelta(days=days)
+    if name == NODE:
+        uri = x509.SubjectAlternativeName([x509.UniformResourceIdentifier(NODE)])
+        return _issue(_subject(name), key, issuer, issuer_key, NOW, end, uri)
+    builder = x509.CertificateBuilder(issuer, _subject(name), key.public_key(), x509.random_serial_number(), LONG_AGO, end)
+    made = builder.add_extension(x509.BasicConstraints(True, None), critical=True).sign(issuer_key, SHA256())
+    return CertifiedKey(
+        made.public_bytes(Encoding.PEM), key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+    )
+
+
+def node_below(path: Path, issuer: CertifiedKey, *trusted: CertifiedKey) -> Config:
+    """Return the config of a node whose file also contains the certificate of its issuer."""
+    own, cafile = signed(NODE, issuer), path.with_suffix(".ca")
+    path.write_bytes(own.certificate + issuer.certificate + own.key)
+    cafile.write_bytes(b"".join(each.certificate for each in trusted))
+    return Config.from_paths(path, cafile)
+
+
+@pytest.mark.parametrize(("root_days", "middle_days"), [(6, 100), (100, 6)])
+async def test_earliest_end_in_the_chain_is_reported(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, root_days: int, middle_days: int
+) -> None:
+    root, path, end = signed("root", days=root_days), tmp_path / "node", NOW + timedelta(days=6)
+    config = node_below(path, signed("middle", root, days=middle_days), root)
+    await uris_seen(config, config)
+    assert config.expires_at == int(end.timestamp())
+    assert caplog.messages == [f"an authority of {path} is valid until {end:%Y-%m-%d %H:%M} UTC: renew it"]
+
+
+def test_end_of_another_authority_in_the_ca_file_does_not_count(tmp_path: Path) -> None:
+    root = signed("root")
+    config = node_below(tmp_path / "node", root, root, signed("root", days=1), signed("other", days=1))
+    assert config.expires_at == int((NOW + timedelta(days=90)).timestamp())
+
+
+async def test_intermediate_authority_in_the_ca_file_is_trusted_but_not_its_sibling(tmp_path: Path) -> None:
+    root = signed("root")
+    middle = signed("middle", root)
+    config = node_below(tmp_path / "node", middle, middle)
+    assert await uris_seen(config, config) == ((NODE,), (NODE,))
+    with pytest.raises(ExceptionGroup) as caught:
+        await uris_seen(node_below(tmp_path / "other", signed("sibling", root), root), config)
+    assert caught.group_contains(HandshakeError, match="is not in the ca file")
+
+
+async def test_renewal_without_its_intermediate_is_not_used(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    root = signed("root")
+    middle = signed("middle", root)
+    config = node_below(tmp_path / "node", middle, root)
+    replace(tmp_path / "node", signed(NODE, middle))
+    assert await uris_seen(config, config) == ((NODE,), (NODE,))
+    assert "would refuse it: unable to get local issuer certificate" in caplog.text
+
+
+@pytest.mark.parametrize(("uri", "kind"), [(NODE, "node"), (CLIENT, "client")])
+async def test_certificate_of_a_new_authority_waits_for_the_ca_file(ca: Authority, uri: str, kind: str) -> None:
+    later, path = Authority(ca.folder, "later"), ca.write("own", ca.issue(uri, kind=kind))
+    config, peer = Config.from_paths(path, ca.cafile), Config.from_paths(ca.write("peer", ca.issue(NODE)), ca.cafile)
+    replace(path, later.issue(uri, f"{uri}/new", kind=kind))
+    assert await uris_seen(config, peer) == ((NODE,), (uri,))
+    ca.cafile.write_bytes(ca.certified_key.certificate + later.certified_key.certificate)
+    assert await uris_seen(config, peer) == ((NODE,), (uri, f"{uri}/new"))
+
+
+async def test_removed_authority_is_refused_although_it_has_signed_the_own_certificate(tmp_path: Path) -> None:
+    old, new = signed("old"), signed("new")
+    config, thief = node_below(tmp_path / "node", old, old, new), node_below(tmp_path / "thief", old, old)
+    (tmp_path / "node.ca").write_bytes(new.certificate)
+    with pytest.raises(ExceptionGroup) as caught:
+        await uris_seen(thief, config)
+    assert caught.group_contains(HandshakeError, match="is not in the ca file")
+
+
+async def test_certificate_is_renewed_if_only_the_peers_trust_its_authority(ca: Authority) -> None:
+    clients = Authority(ca.folder, "clients")
+    path = clients.write("web", clients.issue(CLIENT, kind="client"))
+    config = Config.from_paths(path, ca.cafile)
+    replace(path, clients.issue(CLIENT, f"{CLIENT}/new", kind="client"))
+    assert await uris_seen(config, ca.config_that_trusts(clients)) == ((NODE,), (CLIENT, f"{CLIENT}/new"))

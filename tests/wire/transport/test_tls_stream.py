@@ -194,6 +194,25 @@ async def test_tls_1_2_and_1_3_are_supported(tmp_path: Path, version: ssl.TLSVer
         assert await other.receive() == b"hello"
 
 
+async def test_resumed_session_is_refused(tmp_path: Path) -> None:
+    """W3: its certificate may have expired since the first handshake."""
+    config = Authority(tmp_path).config()
+    config._loaded.client.maximum_version = ssl.TLSVersion.TLSv1_2
+    async with pair(config) as (first, _, _), anyio.create_task_group() as tasks:
+        here, there = pipes()
+        second = TlsStream(here, config._loaded.client, server_side=False)
+        setattr(second._tls, "session", first._tls.session)  # noqa: B010 - the stubs lack this setter
+
+        async def resume() -> None:
+            with suppress(HandshakeError):  # a hostile peer would not check its own end
+                await second.handshake()
+            await second._flush()
+
+        tasks.start_soon(resume)
+        with pytest.raises(HandshakeError, match="has resumed a session"):
+            await config.secure(there, dialer=False, env=ENV)
+
+
 async def test_older_tls_versions_are_disabled(tmp_path: Path) -> None:
     config = Authority(tmp_path).config()
     for context in (config._loaded.client, config._loaded.server):

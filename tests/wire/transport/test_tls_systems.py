@@ -192,3 +192,20 @@ def test_statistics_have_the_time_at_which_the_certificate_expires(node_tls: Con
             assert node.report().certificate_expires_at is None
 
     simulate(scenario, 1)
+
+
+def test_connected_client_warns_before_its_certificate_expires(
+    ca: Authority, node_tls: Config, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path = ca.write("connected", ca.issue("casty://shop/client", kind="client", days=90))
+
+    async def scenario(sim: Simulation) -> None:
+        env, config = sim.env("client"), Config.from_paths(path, ca.cafile)
+        async with make_node(sim, tls=node_tls) as node, ClusterClient([node.address], NAME, tls=config, env=env):
+            await trio.sleep(5)
+            assert f"{path} is valid until" not in caplog.text
+            monkeypatch.setattr(env, "wall_time", (NOW + timedelta(days=84)).timestamp)
+            await trio.sleep(60)
+            assert f"{path} is valid until" in caplog.text
+
+    simulate(scenario, 1)
