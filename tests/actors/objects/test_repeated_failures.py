@@ -6,6 +6,7 @@ import weakref
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import suppress
 from itertools import combinations
+from typing import NoReturn
 
 import anyio
 import pytest
@@ -69,6 +70,34 @@ async def test_outage_of_many_actors_hides_no_other_error(caplog: pytest.LogCapt
         alarm = await system.start(Faulty)
         system.tell(alarm.fail, KeyError("phone"))
     assert "KeyError: 'phone'" in caplog.text
+
+
+async def test_refused_tells_of_many_actors_hide_no_other_refusal(caplog: pytest.LogCaptureFixture) -> None:
+    async with ActorSystem() as system:
+        for number in range(30):
+            device = await system.start(Faulty, name=f"device-{number}")
+            system.tell(device.fail, ApplicationError("offline"))
+        await anyio.sleep(1)
+        alarm = await system.start(Faulty)
+        system.tell(alarm.fail, type("NoPhoneError", (ApplicationError,), {})())
+    assert "NoPhoneError" in caplog.text
+
+
+async def test_outage_of_many_actors_hides_no_other_warning(caplog: pytest.LogCaptureFixture) -> None:
+    """Each device stops with a message in its mailbox, which causes a second line with its name."""
+
+    async def crash(_: object, message: str) -> NoReturn:
+        raise ConnectionError(message)
+
+    async with ActorSystem() as system:
+        for number in range(30):
+            device = system.spawn(Behaviors.receive(crash), f"device-{number}")
+            device.tell("first")
+            device.tell("second")
+        await anyio.sleep(1)
+        alarm = await system.start(Faulty)
+        system.tell(alarm.fail, ApplicationError("no phone"))
+    assert "no phone" in caplog.text
 
 
 async def test_kinds_of_failures_in_a_minute_are_bounded(caplog: pytest.LogCaptureFixture) -> None:
