@@ -256,7 +256,6 @@ def systems() -> Iterator[Row]:
         yield "settings", keyword(make, "settings"), "Settings or one of its sections", [*of_class("")[1], Mailbox()]
         yield "env", keyword(make, "env"), *of_class("casty_trio.Env")
     for make in (node, client):
-        yield "tls", keyword(make, "tls"), *of_class("casty_trio.tls.Config")
         yield "converter", keyword(make, "converter"), *of_class("cattrs.converters.Converter")
         yield "messages", keyword(make, "messages"), "an iterable of message types", [1, str, "x", b"x"]
     yield "converter", keyword(ActorSystem, "converter"), *of_class("cattrs.converters.Converter")

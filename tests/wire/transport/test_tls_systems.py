@@ -209,3 +209,9 @@ def test_connected_client_warns_before_its_certificate_expires(
             assert f"{path} is valid until" in caplog.text
 
     simulate(scenario, 1)
+
+
+def test_key_in_place_of_a_config_is_not_printed() -> None:
+    key: Any = "-----BEGIN PRIVATE KEY-----"
+    with pytest.raises(SettingsError, match=r"Config\.from_paths, not str$"):
+        ClusteredActorSystem(NAME, tls=key)
