@@ -3,35 +3,35 @@
 The contact is the node that sends the client the state of the cluster, and that passes messages on to other nodes.
 
 ```text
-SEARCHING --a node accepts--> SUBSCRIBING --STATE arrives--> CONNECTED
-    ^                              |                          |     |
-    +------ the connection ends ---+--------------------------+     | the node leaves, or was removed
-    |                                                               v
-    +------ the relay is over ------- RELAYING <--it is closed-- LEAVING
+SEARCHING --a node accepts--> SUBSCRIBING --the state arrives--> CONNECTED --the node sends the client away--> LEAVING
+  ^   ^                            |                                 |                                          |  |
+  |   +----------------------------+------ the connection ends ------+------------------------------------------+  |
+  +------ the relay is over ------- PAUSING <------ the node closes the connection before the relay is over -------+
 ```
 
-A leaving contact *relays* the client's last messages to other nodes. Newer messages must not overtake them through the next
-contact, so they wait. The relay is over when the contact sends ``RELAY_DONE``, or `REDIRECT` seconds after the last message.
-The client closes the connection when the relay is over and all asks have their replies, or after `LAST_REPLIES_TIMEOUT`.
-So RELAYING takes time only if the node closes first. The end of the client's block leads from each state to CLOSED.
+A node sends the client away when it leaves, is removed, or has lost its store. It still *relays* the client's last messages
+to other nodes. Newer messages must not overtake them through the next contact, so they wait. The relay is over when the node
+sends ``RELAY_DONE``, or else `REDIRECT` seconds after the last message. The client closes the connection when the relay is
+over and all asks have their replies, or after `LAST_REPLIES_TIMEOUT`. The end of the block leads from each state to CLOSED.
 
-| state       | a new tell               | an ask that was written | the end of the block, if tells are buffered    |
-| ----------- | ------------------------ | ----------------------- | ---------------------------------------------- |
-| SEARCHING   | is buffered (1)          | has ended (3)           | waits for CONNECTED (4)                        |
-| SUBSCRIBING | is buffered (1)          | has ended (3)           | waits for CONNECTED (4)                        |
-| CONNECTED   | is written (2)           | waits for its reply     | writes them, within ``close_timeout``          |
-| LEAVING     | is buffered (2)          | waits for its reply     | waits for the next state                       |
-| RELAYING    | is buffered (2)          | has ended (3)           | waits for the next state                       |
-| CLOSED      | is dropped, with warning | fails with the link     | drops the remaining ones, with a warning       |
+| state       | a new tell                 | an ask that was written   | the end of the block, if tells are unsent |
+| ----------- | -------------------------- | ------------------------- | ----------------------------------------- |
+| SEARCHING   | is buffered (1)            | has ended (3)             | waits for CONNECTED (4)                   |
+| SUBSCRIBING | is buffered (1)            | has ended (3)             | waits for CONNECTED (4)                   |
+| CONNECTED   | is queued for writing (2)  | waits for its reply       | writes them, within ``close_timeout``     |
+| LEAVING     | is buffered (2)            | waits for its reply       | waits for CONNECTED (4)                   |
+| PAUSING     | is buffered (2)            | has ended (3)             | waits for CONNECTED (4)                   |
+| CLOSED      | is dropped, with a warning | fails with the connection | drops the remaining ones, with a warning  |
 
-1. If `ClientSettings.buffer` tells wait already, the oldest is dropped with a warning. Those from LEAVING and RELAYING do
-   not count.
+1. After `ClientSettings.buffer` tells, each further one drops the oldest, with a warning. If the search follows LEAVING,
+   this count starts only after `LAST_SEARCH` seconds.
 2. Only the bytes of `LinkSettings.queue` limit these tells. Beyond that, tells are dropped with a warning.
 3. When its connection ended, it has failed with `OutcomeUnknownError`, or was sent again if its entity is durable.
-4. The wait ends `LAST_SEARCH` seconds after the start of the search. The next state is then CLOSED.
+4. It gives up `LAST_SEARCH` seconds after the start of the search, and after `CONTACT_CHANGE_TIMEOUT` in total.
 
-A new ask is written or buffered like a tell, and waits until its own timeout. The buffer is written in order on entering
-CONNECTED. The end of the block goes to CLOSED without waiting if no tell is buffered, or if a cancel scope has ended it.
+A new ask takes the same way as a tell, and waits until its own timeout. `send` waits for room instead of dropping a tell.
+The buffer is written in order on entering CONNECTED. The end of the block goes to CLOSED without waiting if no tell is
+buffered, or if a cancel scope has ended it.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ LAST_BYTES: Final = 12.0
 """Seconds that a leaving contact has to read all bytes that were written to it. Then it closes the connection."""
 
 LAST_SEARCH: Final = 3.0
-"""Seconds from the start of a search for a contact in which tells delay the end of the block. All nodes may be gone."""
+"""Seconds in which a search for a contact should succeed. After that, all nodes may be gone, so an exit waits no longer."""
 
 CONTACT_CHANGE_TIMEOUT: Final = LAST_REPLIES_TIMEOUT + LAST_BYTES + LAST_SEARCH
 """The most seconds for which the end of the block waits for the next contact."""
@@ -92,7 +92,7 @@ class ContactState(Enum):
     SUBSCRIBING = auto()
     CONNECTED = auto()
     LEAVING = auto()
-    RELAYING = auto()
+    PAUSING = auto()
     CLOSED = auto()
 
 
@@ -123,7 +123,8 @@ class ContactStream(Stream):
         self._end_reason = "the client has left its block"
         self._relays_until = -math.inf  # until then, a leaving contact may still be passing messages on
         self._replies_until = -math.inf  # until then, the client waits for the replies of a leaving contact
-        # The messages that were buffered while the client waited for a leaving contact. The client has chosen to hold them
+        self._changes_until = -math.inf  # until then, a search is part of a planned change, and no outage
+        # The messages that were buffered during a planned change of the contact. The client has chosen to hold them
         # back, so they do not count towards `ClientSettings.buffer`. Only `LinkSettings.queue` limits them.
         self._held_back = 0
         self._drops_messages = False  # whether the log says that messages are dropped until there is a contact
@@ -145,7 +146,7 @@ class ContactStream(Stream):
             with suppress(LinkClosedError, LinkFullError):  # the ask of the node would end with this connection
                 self.link.write(message.kind, message.body)
                 return
-        if self._state in (ContactState.LEAVING, ContactState.RELAYING):
+        if self._state is ContactState.LEAVING or self._runtime.actors.clock() < self._changes_until:
             self._held_back = self._buffer.count + 1
         # The count can be larger still if the last connection has left many messages.
         limit = max(self._runtime.settings.client.buffer + self._held_back, self._buffer.count)
@@ -216,7 +217,7 @@ class ContactStream(Stream):
                     await self._use(*connection)
                 if self._state is ContactState.CLOSED:
                     break
-                if self._state is ContactState.RELAYING:
+                if self._state is ContactState.PAUSING:
                     await anyio.sleep_until(self._relays_until)
                     self._enter(ContactState.SEARCHING)
                 connection = await self._finder.connect(reconnect_timeout, is_first=False)
@@ -246,25 +247,25 @@ class ContactStream(Stream):
             reason = await link.run(partial(self.on_frame, self, link))
         finally:
             last_state = self._state
-            announced = self._announced
-            self._enter(ContactState.RELAYING if anyio.current_time() < self._relays_until else ContactState.SEARCHING)
+            self._enter(ContactState.PAUSING if anyio.current_time() < self._relays_until else ContactState.SEARCHING)
             self._timer.close()
             self.on_disconnect()
-            # A leaving node may still be listed as a member, under another address than the dialled one.
             if last_state is ContactState.LEAVING:
+                self._changes_until = max(anyio.current_time(), self._relays_until) + LAST_SEARCH
+                # The node may still be listed as a member, under another address than the dialled one.
                 self._finder.mark_failed((link.peer.host, link.peer.port))
             self._finder.mark_failed(contact)
             is_closed = last_state is ContactState.CLOSED
             ended = "the client left its block" if is_closed else f"the connection to {link.peer_name} ended"
             self._end_link(f"{ended} before a reply came")
-            self._announced = None
             self._wake_senders()
-        if announced is not None:
+        if self._announced is not None:
             self._finder.lost_at = anyio.current_time()
             self._runtime.events.publish(Disconnected, link.peer_name, *contact, reason)
+            self._announced = None
         if not is_closed:
             # A leaving node closes a new connection in an orderly way, before it has sent the state of the cluster.
-            is_planned = last_state is ContactState.LEAVING or (announced is None and link.error is None)
+            is_planned = last_state is ContactState.LEAVING or (last_state is ContactState.SUBSCRIBING and not link.error)
             level = logging.INFO if is_planned else logging.WARNING
             log.log(level, "the connection to %s ended: %s", link.peer_name, reason)
 

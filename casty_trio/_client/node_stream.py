@@ -8,10 +8,10 @@ A leaving node *relays* the client's last messages to other nodes. Newer message
 so they wait. The relay is over when the node sends ``RELAY_DONE``, or after `REDIRECT` seconds. A failed dial, or the end of
 the connection, leads from each state to REDIRECTED. The stream never reconnects: `StreamRouter` creates a new one.
 
-| state      | a new tell               | an ask that was written | the end of the block, if tells are buffered |
+| state      | a new tell               | an ask that was written | the end of the block, if tells are unsent   |
 | ---------- | ------------------------ | ----------------------- | ------------------------------------------- |
 | DIALING    | is buffered              | does not exist yet      | goes to REDIRECTED without waiting          |
-| CONNECTED  | is written               | waits for its reply     | writes them, within ``close_timeout``       |
+| CONNECTED  | is queued for writing    | waits for its reply     | writes them, within ``close_timeout``       |
 | LEAVING    | is buffered (1)          | waits for its reply     | waits for REDIRECTED                        |
 | REDIRECTED | goes to the contact (1)  | waits for its reply (2) | finds none, because the contact has them    |
 
@@ -20,6 +20,7 @@ the connection, leads from each state to REDIRECTED. The stream never reconnects
 
 The buffer is written in order on entering CONNECTED, and passed to the contact's stream on entering REDIRECTED. A tell that
 exceeds `LinkSettings.queue` is dropped with a warning. So are all buffered tells if a cancel scope ends the block.
+`send` buffers nothing: in DIALING and LEAVING, it waits for the next state.
 """
 
 from __future__ import annotations

@@ -419,7 +419,8 @@ def test_stream_that_is_abandoned_when_its_dial_ends_is_closed(monkeypatch: pyte
     async def program(sim: Simulation, nodes: list[ClusteredActorSystem], client: ClusterClient, desks: Desks) -> None:
         parts = client._parts
         [member] = [member for member in client.members if member.node_id == "node-2"]
-        stream, dial = NodeStream(parts.runtime, parts.router, member), parts.runtime.dial
+        stream = NodeStream(parts.runtime, parts.contact, member, parts.router._unpin, parts.router._on_end)
+        dial = parts.runtime.dial
 
         async def dial_and_abandon(address: tuple[str, int]) -> Link:
             link = await dial(address)

@@ -37,7 +37,7 @@ async def restart_with_clients(nodes: RealNodes, name: str, folders: list[Path])
         for folder in folders:
             tasks.start_soon(run_and_check_client, folder, nodes.ports[name])
         await until(lambda: all(all(read_diaries(folder)) for folder in folders))
-        async with observer.event_stream.events(Disconnected) as disconnections:
+        async with observer.events(Disconnected) as disconnections:
             tasks.start_soon(nodes.restart, name)
             await anext(disconnections)
         for folder in folders:
