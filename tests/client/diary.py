@@ -11,7 +11,7 @@ from pathlib import Path
 
 import trio
 
-from casty_trio import Actor, Behavior, Behaviors, Call, ClusterClient, ClusteredActorSystem, SyncClient
+from casty_trio import Actor, Behaviors, ClusterClient, ClusteredActorSystem, SyncClient
 
 DIARIES = 10
 INTERVAL = 0.01
@@ -23,16 +23,12 @@ class Diary(Actor):
             file.write(f"{number}\n")
 
 
-def diary(diary_id: str) -> Behavior[Call[Diary]]:
-    return Behaviors.of(Diary)
-
-
 def serve(system: ClusteredActorSystem) -> None:
-    system.spawn(Behaviors.sharded(diary), "diaries")
+    system.spawn(Behaviors.sharded(Diary))
 
 
 async def tell(folder: Path, number: int, client: ClusterClient) -> None:
-    client.tell(client.proxy(Diary, client.entity_ref("diaries", str(number % DIARIES))).add, str(folder), number)
+    client.tell(client.proxy(Diary, str(number % DIARIES)).add, str(folder), number)
 
 
 async def run_async(folder: Path, port: int) -> int:

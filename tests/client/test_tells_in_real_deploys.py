@@ -45,7 +45,7 @@ async def restart_with_clients(nodes: RealNodes, name: str, folders: list[Path])
 
 
 async def test_each_tell_arrives_when_clients_restart_with_their_nodes(tmp_path: Path) -> None:
-    """K10."""
+    """K10, S14."""
     nodes = RealNodes(tmp_path, "tests.client.diary:serve")
     async with nodes.running():
         for name in NAMES:

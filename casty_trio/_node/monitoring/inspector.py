@@ -90,10 +90,10 @@ class Inspector:
         It shows workflows, too: see `EntityDetail.workflow`.
 
         Parameters:
-            type: the name of its sharded type.
-            id: its id.
+            type: the name of its sharded type. An empty string selects any actor by its path, such as a singleton.
+            id: its id, or that path without the first slash. If several nodes have the path, the busiest actor is shown.
         """
-        _check_entity(type, id)
+        _check_entity("path" if type == "" else type, id)
         return await self._ask(requests.GetEntity(type, id), EntityDetail)
 
     async def tree(self, node: str | None = None) -> Tree:
