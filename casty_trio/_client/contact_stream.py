@@ -60,12 +60,7 @@ from casty_trio._wire.transport import messages
 from casty_trio._wire.transport.frames import FrameKind
 from casty_trio._wire.transport.link import Link
 from casty_trio._wire.transport.message_buffer import BufferedMessage
-from casty_trio.errors import (
-    MailboxFullError,
-    OutcomeUnknownError,
-    ReconnectTimeoutError,
-    SystemClosedError,
-)
+from casty_trio.errors import MailboxFullError, OutcomeUnknownError, ReconnectTimeoutError, SystemClosedError
 
 log: Log = library_logger("client")
 

@@ -41,9 +41,7 @@ from casty_trio._client.streams import REDIRECT, Stream
 from casty_trio._wire.transport.frames import FrameKind
 from casty_trio._wire.transport.link import Link
 from casty_trio._wire.transport.message_buffer import BufferedMessage
-from casty_trio.errors import (
-    HandshakeError,
-)
+from casty_trio.errors import HandshakeError
 
 log: Log = library_logger("client")
 

@@ -25,9 +25,7 @@ from casty_trio._client.contact_stream import ContactStream
 from casty_trio._client.node_stream import NodeStream
 from casty_trio._client.runtime import ClientRuntime
 from casty_trio._client.streams import REDIRECT, Stream
-from casty_trio.errors import (
-    UnknownActorError,
-)
+from casty_trio.errors import UnknownActorError
 
 SETTLED: Final = 2.0
 """Seconds after which a message has arrived, or never will."""
