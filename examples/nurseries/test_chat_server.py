@@ -9,7 +9,7 @@ import trio
 from casty_trio import Behaviors, ClusteredActorSystem
 from casty_trio.events import ActorStopped
 from casty_trio.testing import ActorFailures
-from examples.nurseries.chat_server import HOST, MAX_LINE_BYTES, Lines, room, start_server
+from examples.nurseries.chat_server import HOST, MAX_LINE_BYTES, SUPERVISED_ROOM, Lines, start_server
 
 pytestmark = pytest.mark.trio
 
@@ -20,13 +20,13 @@ JOINED_AGAIN = "* joined again; you may have missed lines"
 async def front(actor_failures: ActorFailures) -> AsyncIterator[ClusteredActorSystem]:
     """A node that hosts no rooms. Because of `actor_failures`, the test fails if an actor fails."""
     async with ClusteredActorSystem("chat") as node:
-        node.spawn(Behaviors.sharded(room, proxy=True), "room")
+        node.spawn(Behaviors.sharded(SUPERVISED_ROOM, proxy=True))
         yield node
 
 
 async def host_rooms(front: ClusteredActorSystem, *, task_status: trio.TaskStatus[ClusteredActorSystem]) -> None:
     async with ClusteredActorSystem("chat", seed_nodes=[front.address]) as node:
-        node.spawn(Behaviors.sharded(room), "room")
+        node.spawn(Behaviors.sharded(SUPERVISED_ROOM))
         await node.wait_for(2)
         task_status.started(node)
         await trio.sleep_forever()
