@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 
 from starlette.applications import Starlette
 from starlette.requests import HTTPConnection
 from starlette.responses import Response
 
+from casty_trio._base.event_loop import current_time
 from casty_trio._base.failures import describe_error
-from casty_trio._base.logs import Log, library_logger
+from casty_trio._base.logs import LOG_PERIOD, Log, library_logger
 from casty_trio._base.validation import check_given, refuse
-from casty_trio.errors import ApplicationError, UsageError
+from casty_trio.errors import ApplicationError, MailboxFullError, UsageError
 from casty_trio.web._error_responses import STATUSES, error_response, status_of
 from casty_trio.web._lifespan import StopAfterFailedLifespan
 
@@ -41,12 +43,20 @@ def install(app: Starlette, *, statuses: Mapping[type[ApplicationError], int] | 
     if app.middleware_stack is not None:
         raise UsageError("the app has started: call web.install(app) where you create the app, not in its lifespan")
     table = STATUSES | _checked(statuses or {})
+    refusal_logged_at = -math.inf
 
     async def respond(request: HTTPConnection, error: Exception) -> Response:
+        nonlocal refusal_logged_at
         if request.scope["type"] != "http":  # a WebSocket has no response
             raise error
         status = status_of(error, table)
-        if status >= 500:
+        if isinstance(error, MailboxFullError):
+            # An overloaded actor may refuse thousands of calls a second, and a line for each would add to the load.
+            if current_time() >= refusal_logged_at + LOG_PERIOD:
+                refusal_logged_at = current_time()
+                text = "status %d for %s: %s; further refusals are not logged for a minute"
+                log.warning(text, status, request.scope["path"], describe_error(error))
+        elif status >= 500:
             log.warning("status %d for %s: %s", status, request.scope["path"], describe_error(error))
         return error_response(error, status)
 

@@ -5,7 +5,8 @@ import trio
 from trio.testing import MockClock
 
 from casty_trio import ActorSystem
-from examples.nurseries.model_server import BUFFERED_TOKENS, MAX_BATCH, Model, UnknownWordError
+from casty_trio.errors import MailboxFullError
+from examples.nurseries.model_server import BUFFERED_TOKENS, MAILBOX, MAX_BATCH, MAX_WAITING, Model, UnknownWordError
 
 pytestmark = pytest.mark.trio
 
@@ -21,6 +22,16 @@ async def test_concurrent_requests_share_their_passes(actor_system: ActorSystem,
         for _ in range(MAX_BATCH + 1):
             nursery.start_soon(complete, actor_system, model, "one", 2)
     assert await model.take_batch_sizes() == [MAX_BATCH, MAX_BATCH, 1, 1]
+
+
+async def test_excess_request_is_refused(actor_system: ActorSystem, autojump_clock: MockClock) -> None:
+    model = await actor_system.start(Model, mailbox=MAILBOX)
+    async with trio.open_nursery() as nursery:
+        for _ in range(MAX_BATCH + MAX_WAITING):
+            nursery.start_soon(complete, actor_system, model, "one", 2)
+        await trio.sleep(0.01)
+        with pytest.raises(MailboxFullError):
+            await complete(actor_system, model, "one", 2)
 
 
 async def test_work_ends_when_its_client_gives_up(actor_system: ActorSystem, autojump_clock: MockClock) -> None:

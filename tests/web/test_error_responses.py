@@ -142,6 +142,22 @@ async def test_cause_of_a_server_error_is_logged(caplog: pytest.LogCaptureFixtur
     assert "status 503 for /: casty_trio.errors.MailboxFullError: 100 messages wait" in caplog.text
 
 
+@pytest.mark.usefixtures("autojump_clock")
+async def test_one_refusal_a_minute_is_logged(caplog: pytest.LogCaptureFixture) -> None:
+    """L42."""
+
+    async def refuse(request: Request) -> Response:
+        raise errors.MailboxFullError("16 messages wait")
+
+    app = Starlette(routes=[Route("/", refuse)])
+    web.install(app)
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(app)) as http:
+        for _ in range(5):
+            assert (await http.get("http://test/")).status_code == 503
+            await anyio.sleep(25)
+    assert caplog.text.count("status 503") == 2
+
+
 async def test_application_error_has_status_409_with_its_name_and_fields() -> None:
     async with bank() as system:
         response = await response_to(system.entity(Account, "ann").overdraw)

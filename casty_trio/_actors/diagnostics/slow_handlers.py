@@ -131,6 +131,11 @@ class SlowActors:
         """Log that the mailbox of an actor drops messages."""
         self._warn(cell, "full mailboxes", "drops messages, because its mailbox is full")
 
+    def log_refusal(self, cell: WatchedActor) -> None:
+        """Log that an actor refuses asks or awaited calls, at most once a minute."""
+        if self._repeat_log.allows(f"refusals of {family_of(cell.path)}", once_for=cell.path):
+            self._log.warning("%s refuses calls, because it is overloaded: its callers get MailboxFullError", cell.path)
+
     def _warn(self, cell: WatchedActor, topic: str, problem: str) -> None:
         path = cell.path
         if self._repeat_log.allows(f"{topic} of {family_of(path)}", once_for=path):
