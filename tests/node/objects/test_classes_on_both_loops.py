@@ -199,6 +199,8 @@ GUESSES: dict[str, tuple[Callable[[Any, Any], Any], str]] = {
     "spawn an actor": (lambda node, _: node.spawn(Room), "system.start"),
     "spawn an entity": (lambda node, _: node.spawn(Cart), "serve(Cart)"),
     "shard an entity": (lambda *_: UNTYPED.sharded(Cart), "serve(Cart)"),
+    "shard an object": (lambda *_: UNTYPED.sharded(Board()), "pass its class"),
+    "register a class": (lambda node, _: node.client_receptionist().register_service(Board), "spawn returns"),
     "call an entity as an actor": (lambda _, client: client.proxy(Cart, "a"), "entity(Cart, id)"),
     "expect the id as an argument": (lambda *_: UNTYPED.sharded(Named), "self.ctx.id"),
     "omit the arguments": (lambda *_: UNTYPED.pool(Named, 2), "Behaviors.of(Named, ...)"),
