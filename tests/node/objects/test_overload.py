@@ -1,5 +1,7 @@
 """L42: in each place, an actor that refuses excess calls keeps working at its capacity."""
 
+from collections.abc import AsyncIterator
+
 import anyio
 import pytest
 
@@ -13,9 +15,11 @@ from casty_trio import (
     Mailbox,
     ServiceKey,
     reentrant,
+    resource,
 )
 from casty_trio.errors import MailboxFullError
 from casty_trio.testing import Simulation, simulate
+from tests.actors.objects.desks import outcomes
 
 MAILBOX = Mailbox(16, overflow="reject")
 CALL_SECONDS = 0.1
@@ -103,3 +107,29 @@ def test_default_mailbox_takes_a_burst_of_calls() -> None:
 
     simulate(scenario, 1)
     assert len(started) == 10_000
+
+
+class CoolingOven(Oven):
+    @resource
+    async def heat(self) -> AsyncIterator[None]:
+        try:
+            yield
+        finally:
+            await anyio.sleep(1)
+
+    async def switch_off(self) -> None:
+        self.ctx.passivate()
+
+
+def test_sharded_actor_refuses_calls_while_it_passivates() -> None:
+    started: list[int] = []
+
+    async def scenario(sim: Simulation) -> None:
+        async with ClusteredActorSystem("bakery", "node", env=sim.env("node"), insecure=True) as node:
+            node.spawn(Behaviors.sharded(Behaviors.of(CoolingOven, started), mailbox=MAILBOX))
+            oven = node.proxy(CoolingOven, "left")
+            await oven.switch_off()
+            assert await outcomes(*[oven.bake(number, 0) for number in range(17)]) == [*[None] * 16, MailboxFullError]
+
+    simulate(scenario, 1)
+    assert started == list(range(16))
