@@ -179,7 +179,7 @@ class Office:
 
     async def notes(self, entity_id: str) -> list[str]:
         stored = await self.store.read("notes", entity_id)
-        return [] if stored is None or stored.state is None else [text for _, text in plain_value(stored.state)["value"]]
+        return [] if stored is None or stored.state is None else list(plain_value(stored.state)["value"])
 
     async def set_aside(self) -> list[str]:
         return [plain_value(each.message)["value"]["text"] for each in await self.store.set_aside(0, 100)]
