@@ -202,7 +202,7 @@ class FollowService:
             if len(body) > (limit := node.link_settings.max_message):
                 raise MessageTooLargeError(f"{name} of {len(body)} bytes exceeds the limit of {limit} bytes")
         if self.count_nodes(topic):
-            node.check.copy(message)
+            node.check.verify(message)
 
     def publish(self, topic: str, message: object, publication: int = 0) -> Iterable[PeerConnection]:
         """Send a message of this node to all followers. Returns the connections to the nodes that get it.

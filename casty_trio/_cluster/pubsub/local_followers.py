@@ -64,7 +64,7 @@ class LocalFollowers:
         if topic not in self._by_topic:
             return
         try:
-            message = message.decode() if isinstance(message, EncodedMessage) else self._node.check.copy(message)
+            message = message.decode() if isinstance(message, EncodedMessage) else self._node.check.verify(message)
         except DecodeError as error:
             self._node.throttled_log.warning(("followed",), "a message of the topic %r is refused: %s", topic, error)
             self.report(topic, 1, in_gap=False)

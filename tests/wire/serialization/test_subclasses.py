@@ -135,18 +135,18 @@ def test_nested_objects_are_checked_in_little_time() -> None:
 def test_serialization_check_refuses_another_class_with_the_same_fields() -> None:
     check = SerializationCheck(Codec([SpecialOrder]), 1000, enabled=True)
     orders = [SpecialOrder(Ordinary(1)), SpecialOrder(Similar(1))]  # type: ignore[arg-type]
-    assert check.copy(orders[:1]) == orders[:1]
+    assert check.verify(orders[:1]) == orders[:1]
     with pytest.raises(EncodeError, match=r"SpecialOrder contains a .*Similar"):
-        check.copy(orders)
+        check.verify(orders)
 
 
 def test_serialization_check_accepts_a_typed_dict_in_another_order_than_its_annotations() -> None:
     check = SerializationCheck(Codec([Rows]), 1000, enabled=True)
     row: Row = {"size": math.nan, "second": Similar(1), "first": Ordinary(1)}  # NaN differs from its copy
-    assert check.copy(Rows(row)).row["second"] == Similar(1)
+    assert check.verify(Rows(row)).row is row
 
 
 def test_serialization_check_refuses_another_class_in_a_set() -> None:
     check = SerializationCheck(Codec([Group]), 1000, enabled=True)
     with pytest.raises(EncodeError, match=r"Group contains a .*Similar"):
-        check.copy(Group({Ordinary(1), Similar(1)}))  # type: ignore[arg-type]
+        check.verify(Group({Ordinary(1), Similar(1)}))  # type: ignore[arg-type]
