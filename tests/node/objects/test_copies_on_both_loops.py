@@ -17,11 +17,13 @@ from casty_trio import (
     Behaviors,
     Call,
     ClusteredActorSystem,
+    Entity,
     OneForOneStrategy,
     Topic,
     reentrant,
 )
-from casty_trio.errors import ApplicationError, EncodeError, InvalidCallError, ReplyNotSentError
+from casty_trio.errors import ActorFailedError, ApplicationError, EncodeError, InvalidCallError, ReplyNotSentError
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import TestSystem
 
 pytestmark = pytest.mark.anyio
@@ -213,3 +215,37 @@ async def test_topic_shares_its_messages(place: str) -> None:
         players = ["ann"]
         system.pubsub.publish(topic, players)
         assert await anext(messages) is players
+
+
+class Usher(Entity[int]):
+    async def seat(self, room: ActorRef[Call[Room]], is_sendable: bool) -> int:
+        players: list[Any] = ["ann" if is_sendable else object()]
+        system = self.ctx.system
+        system.tell(system.proxy(Room, room).seat, players)
+        players.append("bob")
+        self.state += 1
+        return self.state
+
+
+@each_kind
+async def test_tell_of_an_entity_is_copied_at_the_call(kind: str) -> None:
+    """S15: it is sent only after the commit."""
+    async with ClusteredActorSystem("quiz", store=MemoryStore()) as node:
+        room = host_room(node, kind)
+        node.serve(Usher)
+        await node.entity(Usher, "a").seat(room.ref, is_sendable=True)
+        with anyio.fail_after(10):
+            players = await room.players()
+            while not players:
+                players = await room.players()
+        assert players == ["ann"]
+
+
+async def test_entity_commits_nothing_if_its_tell_to_a_singleton_cannot_be_copied() -> None:
+    async with ClusteredActorSystem("quiz", store=MemoryStore()) as node:
+        room = host_room(node, "singleton")
+        node.serve(Usher)
+        usher = node.entity(Usher, "a")
+        with pytest.raises(ActorFailedError, match="EncodeError"):
+            await usher.seat(room.ref, is_sendable=False)
+        assert await usher.seat(room.ref, is_sendable=True) == 1
