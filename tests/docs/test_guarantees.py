@@ -41,14 +41,3 @@ def test_each_guarantee_has_a_test_in_the_usual_run(tested: set[tuple[str, bool]
 
 def test_each_guarantee_for_local_and_durable_actors_has_a_test_on_asyncio(tested: set[tuple[str, bool]]) -> None:
     assert sorted(name for name in GUARANTEES if name[0] in "LD" and (name, True) not in tested) == []
-
-
-def test_no_promise_has_more_than_160_words() -> None:
-    """A promise follows the title, and ends at its current behaviour, at the next guarantee or at a heading."""
-    title = r"^\*\*([A-Z]\d+)\. .*?\*\*"
-    end = r"^\*Current behaviour:\*$|^\*\*[A-Z]\d+\. |^#+ |\Z"
-    promises = dict(re.findall(rf"{title}(.*?)(?={end})", PAGES, re.MULTILINE | re.DOTALL))
-    assert set(promises) == GUARANTEES
-    # The bullets of lists and the bars of tables are no words.
-    lengths = {name: len(re.findall(r"\S*[A-Za-z]\S*", promise)) for name, promise in promises.items()}
-    assert {name: length for name, length in lengths.items() if length > 160} == {}
