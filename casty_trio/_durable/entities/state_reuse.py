@@ -3,7 +3,8 @@
 The decoded copy after a method protects against two things that an encoding does not show. The method may have put an equal
 but shared object into the state, or have given a part of the state to other code. Either needs an assignment, or a
 name from outside the method, or code of the state's own classes, such as a cached property.
-The test is conservative: a method that fails it is only slower.
+A method that fails the test is only slower. The test has a known gap: it does not read the constructors that a method calls.
+So it misses a constructor that saves its argument where other code can change it.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ STANDARD_MODULES: Final = frozenset({"builtins", "collections", "collections.abc
 
 
 def is_contained(instance: object, name: str, state_members: frozenset[str] | None) -> bool:
-    """Whether the bytecode of a method shows that it cannot share a part of the state with other code.
+    """Whether the bytecode of a method shows that it does not itself share a part of the state with other code.
 
     Such a method assigns no attributes or items. It uses only the state, its arguments, classes, constants, and methods
     that follow the same rules.
