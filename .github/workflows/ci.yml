@@ -153,7 +153,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        session: [dependencies -- newest, tests -- long, coverage, faults -- mutants]
+        session: [dependencies -- newest, dependencies -- development, tests -- long, coverage, faults -- mutants]
     steps:
       - uses: actions/checkout@v5
         with:
