@@ -144,7 +144,6 @@ SUMMARY = (
     Row("Method calls over TCP, 64 callers", "ask_64_per_s", REMOTE_METHODS),
     Row("Items of one stream over TCP, with `buffer=256`", "items_per_s", DIRECT_BUFFERED),
     Row("Tells in one process, plain handler", "tell_per_s", LOCAL),
-    Row("Asks in one process, async handler", "ask_per_s", LOCAL_ASYNC),
     Row("Hops in a ring, handlers with `await`", "ring_per_s", SAVINA_AWAIT),
     Row("Calls of one entity, 64 callers", "busy_call_per_s", CALLS),
     Row("Calls of one entity, one caller", "call_per_s", CALLS),

@@ -81,6 +81,11 @@ def test_each_row_of_the_summary_is_in_a_full_table() -> None:
     assert [row.title for row in SUMMARY if (row.key, row.programs) not in measured] == []
 
 
+def test_no_measurement_is_in_two_rows_of_the_summary() -> None:
+    measurements = [(program, row.key) for row in SUMMARY for program in row.programs.values()]
+    assert [each for each in measurements if measurements.count(each) > 1] == []
+
+
 @pytest.mark.parametrize("yields", [False, True], ids=["plain", "await"])
 @pytest.mark.parametrize("framework", [OURS, "trio"])
 @pytest.mark.parametrize("pattern", SIZES)
