@@ -9,7 +9,7 @@ from fastapi import FastAPI, Request
 from fastapi.responses import StreamingResponse
 from starlette.types import Receive, Scope, Send
 
-from casty_trio import Actor, Behavior, Behaviors, Call, reentrant
+from casty_trio import Actor, Behaviors, reentrant
 from casty_trio.testing import TestSystem
 from tests.docs.blocks import blocks
 
@@ -25,17 +25,13 @@ class Model(Actor):
             yield word
 
 
-def new_model(name: str) -> Behavior[Call[Model]]:
-    return Behaviors.of(Model)
-
-
 async def test_streamed_response_tells_nginx_not_to_buffer_it(entity_system: TestSystem) -> None:
     [block] = [each for each in blocks(PAGE) if "StreamingResponse(" in each.code]
     app = FastAPI()
     module = block.create_module("guide")
     vars(module).update(app=app, Model=Model, Request=Request, StreamingResponse=StreamingResponse)
     block.run_in(module)
-    entity_system.spawn(Behaviors.sharded(new_model), "models")
+    entity_system.spawn(Behaviors.sharded(Model))
 
     async def app_with_system(scope: Scope, receive: Receive, send: Send) -> None:
         await app({**scope, "state": {"system": entity_system}}, receive, send)
