@@ -1,14 +1,15 @@
 """Clients in their own processes tell sharded actors, and are restarted together with three real nodes."""
 
 import sys
+from functools import partial
 from pathlib import Path
 
 import pytest
 import trio
 
-from casty_trio import ClusterClient
+from casty_trio import ClusterClient, ClusteredActorSystem, SyncClient
 from casty_trio.events import Disconnected
-from tests.client.diary import DIARIES
+from tests.client.diary import DIARIES, tell
 from tests.client.real_nodes import HOST, NAMES, ROOT, RealNodes
 from tests.helpers.real_processes import until
 
@@ -50,3 +51,14 @@ async def test_each_tell_arrives_when_clients_restart_with_their_nodes(tmp_path:
     async with nodes.running():
         for name in NAMES:
             await restart_with_clients(nodes, name, [tmp_path / f"clients of {name}" / kind for kind in ("async", "sync")])
+
+
+async def test_sync_client_warns_of_its_tells_if_no_node_is_left(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """K10: the warning comes before `close` returns, so the end of the process cannot swallow it."""
+    async with ClusteredActorSystem("s") as node:
+        client = SyncClient([node.address], "s")
+        await trio.to_thread.run_sync(client.__enter__)
+    await until(lambda: "the connection to" in caplog.text)
+    await trio.to_thread.run_sync(client.run, partial(tell, tmp_path, 0))
+    await trio.to_thread.run_sync(client.close)
+    assert "unsent tells are dropped (1)" in caplog.text

@@ -64,7 +64,7 @@ class Room(Actor):
         return self.ref
 
     async def mistyped(self) -> list[int]:
-        wrong: Any = [1.5]
+        wrong: list[Any] = [1.5]
         return wrong
 
     @reentrant
