@@ -57,6 +57,25 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.timeout(method="thread"))  # after a signal, anyio would wait for the test again
 
 
+UNCAPTURED_STDERR = pytest.StashKey[int]()
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    stderr = config.stash[UNCAPTURED_STDERR] = os.dup(2)
+    config.add_cleanup(lambda: os.close(stderr))
+
+
+def pytest_timeout_set_timer(item: pytest.Item, settings: Any) -> None:
+    """Print all stacks just before a test's own timeout. What pytest-timeout prints is lost if it ends a worker of xdist.
+
+    The timer of `faulthandler` reads running threads without the GIL, which can crash Python. So it must not fire in a
+    test that is only slow, as it would with pytest's `faulthandler_timeout`, which is the same for all tests.
+    """
+    if item.config.pluginmanager.has_plugin("faulthandler"):
+        seconds = max(settings.timeout - 1, settings.timeout / 2)
+        faulthandler.dump_traceback_later(seconds, file=item.config.stash[UNCAPTURED_STDERR])
+
+
 @pytest.hookimpl(trylast=True)
 def pytest_exception_interact(node: pytest.Item | pytest.Collector, call: pytest.CallInfo[object]) -> None:
     """Limit the teardown of a failed test, in which asyncio waits for the remaining tasks. The other timeouts have ended."""
