@@ -72,8 +72,8 @@ class ActorSettings(SettingsSection):
             shorter; ``math.inf`` disables it. The method of an entity may also use half of its time limit.
         stash_capacity: maximum number of messages in the stash of an actor.
         blocked_after: time without a checkpoint after which a `LoopBlocked` event names the running actor; ``math.inf``
-            disables it. The default, None, is 0.5 on a node and ``math.inf`` in a local system: the check needs a second
-            thread, which makes `os.fork` unsafe, and it reports every stop in a debugger.
+            disables it. The default, None, is 0.5 on a node. It is ``math.inf`` in a local system and under a virtual
+            clock: the check needs a second thread, which makes `os.fork` unsafe, and it reports every stop in a debugger.
         metrics: whether calls are timed. Without it, `ActorSystem.report` has no methods and no queued messages.
     """
 

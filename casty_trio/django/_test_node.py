@@ -13,7 +13,7 @@ from unittest.mock import patch
 from anyio.lowlevel import current_token
 from msgspec.structs import replace
 
-from casty_trio._base.env import Env, RealEnv
+from casty_trio._base.env import RealEnv
 from casty_trio._base.settings import WorkflowSettings
 from casty_trio._stores.records import StoredMessage
 from casty_trio._stores.runs.outbox import decode_command, stored_command
@@ -107,7 +107,7 @@ class _TestNode(TestSystem):
         self._old_failures = set(self._database.execute(FAILURES))
         self._exceptions: dict[str, BaseException] = {}  # by their stored tracebacks
 
-    def _new_env(self) -> Env:
+    def _new_env(self) -> OfflineEnv:
         return _TestThreadEnv(self._clock)
 
     def serve(self, cls: Any, /, *args: Any, **kwargs: Any) -> None:

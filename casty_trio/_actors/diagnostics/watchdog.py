@@ -36,7 +36,7 @@ CHECKS_PER_LIMIT = 4
 """How often the watchdog checks the event loop within ``ActorSettings.blocked_after`` seconds."""
 
 CLUSTERED_LIMIT = 0.5
-"""The default of ``ActorSettings.blocked_after`` in a cluster, in seconds. Other systems have no watchdog by default."""
+"""The default of ``ActorSettings.blocked_after`` for a node on real time, in seconds. Other systems have none by default."""
 
 
 A = TypeVar("A")
@@ -58,7 +58,7 @@ class Watchdog:
     def __init__(self, runtime: BaseRuntime, recorder: BlockingRecorder[Any] | None) -> None:
         limit = runtime.settings.blocked_after
         if limit is None:
-            limit = CLUSTERED_LIMIT if runtime.clustered else math.inf
+            limit = CLUSTERED_LIMIT if runtime.has_real_heartbeats else math.inf
         self._runtime = runtime
         self._recorder = recorder
         self._limit = limit

@@ -23,7 +23,6 @@ from casty_trio._base.event_loop.interface import (
     LoopName,
     Parking,
     WrappedCoroutine,
-    is_frozen,
     module_of,
 )
 
@@ -275,8 +274,8 @@ class AsyncioLoop(EventLoop):
         future = DelayedWakeUp()
         return next(future.__await__()), partial(future.set_result, None)
 
-    def is_frozen(self) -> bool:
-        return is_frozen(getattr(self._loop, "mock_clock", None))  # only the `ClockedLoop` of the test kit has one
+    def clock_object(self) -> object:
+        return getattr(self._loop, "mock_clock", None)  # only the `ClockedLoop` of the test kit has one
 
     async def wait_until_blocked(self) -> None:
         loop: Any = self._loop

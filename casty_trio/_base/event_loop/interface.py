@@ -103,8 +103,17 @@ class EventLoop(ABC):
         """
 
     @abstractmethod
+    def clock_object(self) -> object:
+        """The object behind `clock`, such as a ``MockClock``; None on the usual loop of asyncio."""
+
+    def has_virtual_time(self) -> bool:
+        """Whether the clock is a ``MockClock`` that stands still while code runs."""
+        # The clock is not recognised by its class, because that would import Trio's tools for tests.
+        return getattr(self.clock_object(), "rate", None) == 0
+
     def is_frozen(self) -> bool:
         """Whether the clock is a ``MockClock`` that never advances by itself."""
+        return self.has_virtual_time() and getattr(self.clock_object(), "autojump_threshold", None) == math.inf
 
     @abstractmethod
     async def wait_until_blocked(self) -> None:
@@ -192,11 +201,6 @@ class WrappedCoroutine(Coroutine[Any, Any, Any]):
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._coroutine, name)  # such as ``cr_frame``, for stack traces
-
-
-def is_frozen(clock: object) -> bool:
-    # Not by its class, because that would import Trio's tools for tests.
-    return getattr(clock, "rate", None) == 0 and getattr(clock, "autojump_threshold", None) == math.inf
 
 
 def module_of(frame: FrameType) -> str:
