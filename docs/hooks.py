@@ -1,15 +1,19 @@
-"""Hooks of MkDocs for the private classes that public methods return."""
+"""Hooks of MkDocs for the changelog, and for the private classes that public methods return."""
 
 import inspect
 import re
 from collections.abc import Iterable
+from pathlib import Path
 from typing import get_args, get_type_hints
+
+from mkdocs.structure.pages import Page
 
 from casty_trio import ActorSystem, ClusterClient, MailboxReceiveChannel
 from casty_trio.cluster import Inspector
 from casty_trio.testing import Network
 from casty_trio.workflows import Queues, Schedules
 
+CHANGELOG = Path(__file__).parents[1] / "CHANGELOG.md"
 MARK = "<!-- records -->"
 METHODS = (
     *(method for name, method in vars(Inspector).items() if not name.startswith("_")),
@@ -40,8 +44,11 @@ def section(record: type) -> str:
     return f"## {record.__name__}\n\n{summary}\n\n```text\n{fields}\n```\n\n{attributes}\n"
 
 
-def on_page_markdown(markdown: str, **_: object) -> str:
-    """Fill reference/results.md with the fields and docstrings of the records."""
+def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
+    """Fill reference/changelog.md with CHANGELOG.md, and reference/results.md with the fields of the records."""
+    if page.file.src_uri == "reference/changelog.md":
+        # The links of the file start at the root of the repository, and those of the page in docs/reference/.
+        return CHANGELOG.read_text(encoding="utf-8").replace("](docs/", "](../")
     if MARK not in markdown:
         return markdown
     records = records_in(get_type_hints(method)["return"] for method in METHODS)
