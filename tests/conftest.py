@@ -30,25 +30,12 @@ collect_ignore_glob = [f"**/*_py3{minor}.py" for minor in (12, 14) if sys.versio
 collect_ignore = [] if sys.platform == "win32" else ["windows"]  # `nox -s wine` runs them
 
 
-LOOP_DEPENDENT = {"actors", "client", "event_loop", "remote", "testing", "transport", "web"}
-"""The folders that test tasks, cancellation and sockets. Other features reach the event loop only through these parts."""
-
-
-def mark_repetitions_on_asyncio(items: list[pytest.Item]) -> None:
-    """Mark a test's run on asyncio as `extended` if the test also runs on Trio, and the loop hardly matters to it."""
-    loops = {item: item.callspec.params.get("loop_name") for item in items if hasattr(item, "callspec")}
-    on_trio = {item.nodeid.partition("[")[0] for item, loop in loops.items() if loop == "trio"}
-    for item, loop in loops.items():
-        loop_matters = item.path.parent.name in LOOP_DEPENDENT or item.path.stem.endswith("_loops")
-        if loop == "asyncio" and not loop_matters and item.nodeid.partition("[")[0] in on_trio:
-            item.add_marker("extended")
-
-
 @pytest.hookimpl(tryfirst=True)  # before -m selects by the marks
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Run async tests on Trio, unless `@pytest.mark.anyio` requests both libraries."""
-    mark_repetitions_on_asyncio(items)
+    """Run async tests on Trio, unless `@pytest.mark.anyio` requests both libraries. Refuse marks that conflict."""
     for item in items:
+        if item.get_closest_marker("long") and item.get_closest_marker("servers"):
+            raise pytest.UsageError(f"{item.nodeid} has the marks long and servers, but the long tests run without servers")
         function = getattr(item, "obj", None)
         function = getattr(getattr(function, "hypothesis", None), "inner_test", function)
         if iscoroutinefunction(function) and item.get_closest_marker("anyio") is None:

@@ -40,7 +40,7 @@ jobs:
     name: ${{ matrix.session }}
     needs: list-matrix
     runs-on: ubuntu-24.04
-    timeout-minutes: 45
+    timeout-minutes: 60
     strategy:
       fail-fast: false
       matrix:
@@ -66,7 +66,6 @@ jobs:
           - { python: "3.11", session: lint }
           - { python: "3.11", session: types }
           - { python: "3.11", session: docs }
-          - { python: "3.11", session: tests, arguments: examples }
           - { python: "3.11", session: wheel }
           - { python: "3.11", session: faults, arguments: simulate --seconds 60 }
           - { python: "3.14", session: tests, arguments: -m servers tests/client tests/web/test_killed_workers.py tests/web/test_servers.py }
@@ -149,7 +148,7 @@ jobs:
     name: ${{ matrix.session }}
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-24.04
-    timeout-minutes: 180
+    timeout-minutes: 300
     strategy:
       fail-fast: false
       matrix:

@@ -42,7 +42,6 @@ def test_each_ask_ends_exactly_at_its_own_timeout(loop_name: str, timeouts: list
     run(program, loop_name)
 
 
-@pytest.mark.extended
 async def test_thousands_of_asks_can_time_out_at_the_same_moment(autojump_clock: MockClock) -> None:
     """L5."""
     results: list[Any] = []

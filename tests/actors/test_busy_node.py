@@ -101,7 +101,6 @@ async def asks_of_idle_actors(system: ClusteredActorSystem, jobs: Jobs) -> None:
             nursery.start_soon(system.ask, ref, lambda reply_to: reply_to)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "start",
     [
@@ -129,7 +128,6 @@ async def test_other_tasks_run_between_the_jobs_of_actors(
     assert max_in_a_row <= JOBS // 3
 
 
-@pytest.mark.slow
 async def test_handler_that_is_cancelled_while_it_waits_for_its_turn_keeps_what_it_has_received() -> None:
     jobs, received = Jobs(), list[int]()
     sender, receiver = anyio.create_memory_object_stream[int](0)

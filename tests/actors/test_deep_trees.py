@@ -14,7 +14,7 @@ from tests.actors.helpers import Ctx, Ref, kept_cancellation
 from tests.actors.supervised_actors import Boom, checked_system
 from tests.helpers.event_loops import running_tasks
 
-pytestmark = [pytest.mark.anyio, pytest.mark.slow]
+pytestmark = pytest.mark.anyio
 
 LEVELS = 1_100
 

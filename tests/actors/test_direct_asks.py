@@ -293,7 +293,6 @@ async def test_ask_without_a_reply_counts_as_open_work() -> None:
         assert not actor.work.exists()
 
 
-@pytest.mark.extended
 async def test_watchdog_names_the_asked_actor() -> None:
     def block(ctx: Ctx, reply_to: Ref) -> None:
         time.sleep(0.5)

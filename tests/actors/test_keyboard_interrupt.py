@@ -60,7 +60,6 @@ def interrupt(at: int, loop_name: str) -> bool:
     return calls >= at
 
 
-@pytest.mark.slow
 def test_ctrl_c_at_any_moment_ends_the_program(loop_name: str) -> None:
     """L3: also while a system starts, an actor is spawned, or a handler runs in the task of an asker."""
     at = 1

@@ -56,7 +56,6 @@ def tree(depth: int, width: int, leaf: Callable[[], Behavior[Any]] = silent) -> 
 TREES = {"deep": (20, 1), "wide": (1, 1_000), "bushy": (3, 6)}
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("size", TREES)
 @pytest.mark.parametrize("leaf", [silent, hung, counter])
 @pytest.mark.parametrize("ending", ["normal", "raise", "group", "cancel", "timeout", "before actors start"])
@@ -393,7 +392,6 @@ async def test_nested_systems_are_independent() -> None:
     assert running_tasks() == before
 
 
-@pytest.mark.extended
 async def test_stopped_actors_are_garbage_collected(caplog: pytest.LogCaptureFixture) -> None:
     """L3: even after children, messages, failures and asks."""
     caplog.set_level(logging.CRITICAL, "casty_trio.actors")  # captured log records would keep the exceptions alive

@@ -16,8 +16,6 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 
 from casty_trio import open_mailbox
 
-pytestmark = pytest.mark.extended
-
 ERRORS = (trio.WouldBlock, trio.EndOfChannel, trio.ClosedResourceError, trio.BrokenResourceError)
 STATISTICS = (
     "current_buffer_used",

@@ -18,7 +18,6 @@ def _no_logs(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("CRITICAL")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("end", ["normal", "raise", "cancel"])
 def test_random_trees_lose_no_task_message_watch_or_hook(end: str) -> None:
     """L3: no task remains, and children stop first; L4: each message is found once; L6: each watch ends once; L10: hooks."""
@@ -26,7 +25,6 @@ def test_random_trees_lose_no_task_message_watch_or_hook(end: str) -> None:
     assert signals > SEEDS / 2  # otherwise the runs would test no watches
 
 
-@pytest.mark.slow
 @only_on_asyncio
 @pytest.mark.parametrize("end", ["normal", "raise", "cancel"])
 def test_random_trees_lose_nothing_on_asyncio(end: str, loop_name: str) -> None:

@@ -66,7 +66,6 @@ async def running_program(hook_duration: float, loop_name: str) -> AsyncIterator
                 process.kill()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 async def test_first_signal_runs_all_phases_of_the_shutdown(loop_name: str, number: signal.Signals) -> None:
     """L3: the process then ends by itself."""
@@ -76,7 +75,6 @@ async def test_first_signal_runs_all_phases_of_the_shutdown(loop_name: str, numb
         assert await process.wait() == 0
 
 
-@pytest.mark.slow
 async def test_second_sigterm_ends_the_process_immediately(loop_name: str) -> None:
     async with running_program(4.5, loop_name) as (process, output):
         process.send_signal(signal.SIGTERM)
@@ -86,7 +84,6 @@ async def test_second_sigterm_ends_the_process_immediately(loop_name: str) -> No
         assert await process.wait() == -signal.SIGTERM
 
 
-@pytest.mark.slow
 @only_on_asyncio
 async def test_second_ctrl_c_cancels_the_actors_but_not_the_hooks(loop_name: str) -> None:
     """L3, L18: ``asyncio.run`` turns it into a cancellation."""
@@ -98,7 +95,6 @@ async def test_second_ctrl_c_cancels_the_actors_but_not_the_hooks(loop_name: str
         assert await process.wait() != 0
 
 
-@pytest.mark.slow
 @only_on_trio
 async def test_second_ctrl_c_interrupts_the_hooks(loop_name: str) -> None:
     """L3: the actors still stop in order. Only Trio raises the `KeyboardInterrupt` in the block."""

@@ -77,7 +77,6 @@ def blocks_in_setup() -> Behavior[Any]:
     return Behaviors.setup(setup)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "behavior",
     [blocks_in_handler, blocks_in_async_handler, blocks_in_child_task, blocks_in_background_task, blocks_in_setup],
@@ -109,7 +108,6 @@ def parent_of(ctx: Ctx, behavior: Behavior[Any]) -> Behavior[Any]:
     return Behaviors.receive(lambda ctx, message: child.tell(message))
 
 
-@pytest.mark.slow
 async def test_no_actor_is_reported_for_other_blocking_code(caplog: pytest.LogCaptureFixture) -> None:
     """L14: neither for the body of the block, nor if many actors block for a short time each."""
     async with ActorSystem(settings=SETTINGS) as system, system.events(LoopBlocked) as events:
@@ -126,7 +124,6 @@ async def test_no_actor_is_reported_for_other_blocking_code(caplog: pytest.LogCa
     assert "many actors are busy in turn, and the latest is at" in caplog.text
 
 
-@pytest.mark.slow
 async def test_idle_or_busy_loop_is_not_reported() -> None:
     """L14."""
     async with ActorSystem(settings=ActorSettings(blocked_after=0.5)) as system:

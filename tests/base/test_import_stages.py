@@ -5,8 +5,6 @@ import sys
 
 import pytest
 
-pytestmark = pytest.mark.slow
-
 LOCAL_PROGRAM = """
 import sys, anyio
 from casty_trio import Actor, ActorSystem

@@ -99,7 +99,6 @@ USES: dict[str, Callable[[Any], object]] = {
 }
 
 
-@pytest.mark.extended
 @settings(max_examples=1_000, deadline=None)
 @given(strings)
 def test_accepted_string_has_its_password_only_where_libpq_never_quotes_it(text: str) -> None:
@@ -114,7 +113,6 @@ def test_every_password_works_if_it_is_written_as_the_error_says(password: str) 
     assert parse_dsn(f"host=db password='{escaped}'")["password"] == password
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("use", USES)
 @settings(deadline=None)
 @given(strings)
@@ -150,7 +148,6 @@ COMMANDS = [
 ]
 
 
-@pytest.mark.extended
 @settings(max_examples=300, deadline=None)
 @given(st.sampled_from(COMMANDS), strings)
 def test_command_shows_no_password(command: str, text: str) -> None:

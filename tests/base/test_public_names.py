@@ -35,7 +35,6 @@ def test_errors_and_settings_export_all_their_classes() -> None:
     assert {name for name in vars(settings) if name.endswith("Settings")} == set(settings.__all__)
 
 
-@pytest.mark.slow
 def test_public_modules_are_attributes_of_the_package() -> None:
     modules = "c.cluster, c.discovery, c.errors, c.events, c.leases, c.settings, c.stores, c.tls, c.workflows"
     program = f"import casty_trio as c; {modules}"

@@ -15,9 +15,10 @@ from casty_trio._cli.cluster import workflows
 from casty_trio._workflows.handles.bulk_actions import WorkflowAction
 from casty_trio.errors import SettingsError
 from casty_trio.testing import TestSystem
+from tests.helpers.event_loops import long_on_asyncio
 from tests.web.dashboard.test_pages import browser, words
 
-pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock"), pytest.mark.extended]
+pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]
 
 Way = Callable[[TestSystem, WorkflowAction, dict[str, Any]], Awaitable[None]]
 
@@ -124,6 +125,7 @@ async def test_same_filter_changes_the_same_workflows(
         assert sorted(workflow_id for workflow_id, _ in await statuses(system) - before) == expected.split()
 
 
+@long_on_asyncio
 @each_way
 async def test_empty_filter_is_refused_and_changes_nothing(way: Way) -> None:
     """J16."""

@@ -20,8 +20,6 @@ from casty_trio import ApplicationError, Behaviors, ClusterClient, ClusteredActo
 from casty_trio._cli.commands import main
 from tests.node.objects.test_other_processes import tens
 
-pytestmark = pytest.mark.slow
-
 Run = Callable[..., tuple[int, str]]
 
 

@@ -18,8 +18,6 @@ from casty_trio._cli.commands import main
 from casty_trio._wire.transport.authentication import SharedSecret
 from casty_trio.tls import Config
 
-pytestmark = pytest.mark.extended
-
 ROOT = Path(__file__).parents[2]
 
 
@@ -188,7 +186,6 @@ def test_missing_cryptography_package_is_named_with_its_extra(
     assert not list(tmp_path.iterdir())
 
 
-@pytest.mark.slow
 def test_cryptography_is_imported_only_when_it_is_needed() -> None:
     code = "import sys, casty_trio, casty_trio.tls; sys.exit('cryptography' in sys.modules)"
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}

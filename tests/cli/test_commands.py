@@ -87,7 +87,6 @@ def run(*arguments: str) -> int:
     return main(arguments)
 
 
-@pytest.mark.slow
 def test_commands_show_shards_and_services_and_send_messages(start: Start, capsys: pytest.CaptureFixture[str]) -> None:
     """The output is a table or JSON, and messages are written as JSON."""
     node = start("tests.cli.program:spawn_adder", "--node-id", "one")
@@ -134,7 +133,6 @@ def test_node_does_not_start_if_its_ready_file_cannot_be_written(capsys: pytest.
     assert str(tmp_path / "missing") in output.err
 
 
-@pytest.mark.slow
 def test_node_with_a_store_continues_after_a_kill(start: Start, capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     for count in ("1", "2"):
         node = start("tests.cli.program:spawn_counter", "--store", str(tmp_path / "state.db"))
@@ -144,7 +142,6 @@ def test_node_with_a_store_continues_after_a_kill(start: Start, capsys: pytest.C
         node.end(signal.SIGKILL)
 
 
-@pytest.mark.slow
 def test_commands_find_the_node_and_its_secret_in_the_store(
     start: Start, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
@@ -164,7 +161,6 @@ def test_commands_find_the_node_and_its_secret_in_the_store(
     assert "belongs to the system 'shop', not to 'bank'" in capsys.readouterr().err
 
 
-@pytest.mark.slow
 def test_json_becomes_pydantic_models_and_back(start: Start, capsys: pytest.CaptureFixture[str]) -> None:
     node = start("tests.cli.pydantic_program:spawn_site")
     client = ("--system", "shop", "--contact", node.address, "--timeout", "20")
@@ -200,7 +196,6 @@ def test_message_with_a_reply_ref_cannot_be_published(capsys: pytest.CaptureFixt
     assert "Sum expects a reply, which a publisher cannot receive" in capsys.readouterr().err
 
 
-@pytest.mark.slow
 def test_members_and_ping_show_all_nodes(start: Start, capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     config = tmp_path / "casty_trio.toml"
     config.write_text("[link]\nkeep_alive = 1.0\n")
@@ -247,13 +242,11 @@ def test_members_and_ping_show_all_nodes(start: Start, capsys: pytest.CaptureFix
     assert one.end(signal.SIGINT) == 0
 
 
-@pytest.mark.slow
 def test_printed_address_is_an_argument_for_other_commands(start: Start) -> None:
     node = start("--host", "::1", "--bind-host", "127.0.0.1")
     assert address(node.address)[0] == "::1"
 
 
-@pytest.mark.slow
 def test_sigterm_ends_a_node_that_still_waits_for_others() -> None:
     command = [sys.executable, "-m", "casty_trio", "node", "--system", "shop", "--port", "0", "--required-quorum", "2"]
     with subprocess.Popen(command, cwd=ROOT, stderr=subprocess.PIPE, text=True) as process:
@@ -265,7 +258,6 @@ def test_sigterm_ends_a_node_that_still_waits_for_others() -> None:
     assert "SIGTERM received: shutting down" in output
 
 
-@pytest.mark.slow
 def test_ready_file_of_a_killed_node_is_deleted_before_the_next_one_waits_for_others(tmp_path: Path) -> None:
     ready = tmp_path / "ready"
     ready.touch()
@@ -320,7 +312,6 @@ def test_node_that_cannot_open_its_store_is_not_ready(tmp_path: Path) -> None:
     simulate(scenario, 1, quiet=True)
 
 
-@pytest.mark.slow
 def test_secret_is_read_from_a_file_or_a_variable(
     start: Start, capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -340,7 +331,6 @@ def test_secret_is_read_from_a_file_or_a_variable(
     assert node.end() == 0
 
 
-@pytest.mark.slow
 def test_commands_connect_with_certificates(start: Start, capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     folder = str(tmp_path)
     assert run("cert", "ca", "--out", folder) == 0
@@ -357,7 +347,6 @@ def test_commands_connect_with_certificates(start: Start, capsys: pytest.Capture
     assert node.end() == 0
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     ("arguments", "reason"),
     [

@@ -138,7 +138,6 @@ def wait_until_ready(nodes: list[subprocess.Popen[str]]) -> None:
         assert "runs at" in node.stdout.readline()
 
 
-@pytest.mark.slow
 @pytest.mark.servers
 def test_nodes_and_a_client_find_each_other_by_an_azure_table(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch

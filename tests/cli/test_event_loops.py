@@ -48,7 +48,6 @@ def end(process: subprocess.Popen[str], number: signal.Signals) -> tuple[int, st
     return process.wait(30), output
 
 
-@pytest.mark.slow
 @on_each_loop
 @pytest.mark.parametrize("number", [signal.SIGTERM, pytest.param(signal.SIGINT, marks=pytest.mark.long)])
 def test_node_runs_on_its_loop_until_a_signal(loop: str, number: signal.Signals) -> None:
@@ -60,7 +59,6 @@ def test_node_runs_on_its_loop_until_a_signal(loop: str, number: signal.Signals)
     assert "Traceback" not in output
 
 
-@pytest.mark.slow
 @pytest.mark.long
 @on_each_loop
 @pytest.mark.parametrize(("number", "expected"), [(signal.SIGTERM, 0), (signal.SIGINT, -signal.SIGINT)])
@@ -70,7 +68,6 @@ def test_signal_ends_a_node_that_waits_for_others(loop: str, number: signal.Sign
         assert end(process, number)[0] == expected
 
 
-@pytest.mark.slow
 @pytest.mark.long
 @on_each_loop
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])

@@ -26,7 +26,7 @@ from tests.helpers.long_cases import long_after
 
 ROOT = Path(__file__).parents[2]
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="needs the signals of Linux")]
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs the signals of Linux")
 
 
 class Node:

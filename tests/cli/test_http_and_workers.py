@@ -27,7 +27,7 @@ T = TypeVar("T")
 
 TOKEN = "a-token-of-enough-characters"
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="needs the signals of Linux")]
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs the signals of Linux")
 
 
 async def wait_for_files(system: ClusteredActorSystem) -> None:

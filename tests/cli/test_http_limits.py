@@ -19,7 +19,7 @@ from h2.settings import SettingCodes
 from casty_trio._cli.node.event_loops import LOOPS
 from tests.cli.test_http_and_workers import Node
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="needs /proc and 127.0.0.2")]
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc and 127.0.0.2")
 
 Connect = Callable[..., socket.socket]
 

@@ -16,9 +16,10 @@ from casty_trio._cli.commands import main
 from casty_trio._node.monitoring import store_view
 from casty_trio.errors import WorkflowPausedError
 from casty_trio.settings import AccessSettings
+from tests.helpers.event_loops import long_on_asyncio
 from tests.node.monitoring.jobs import Binder, Nightly, Scan
 
-pytestmark = [pytest.mark.anyio, pytest.mark.slow]
+pytestmark = [pytest.mark.anyio, long_on_asyncio]
 
 Run = Callable[..., Awaitable[tuple[int, str]]]
 

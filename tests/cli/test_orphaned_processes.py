@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="needs fork and /proc")]
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs fork and /proc")
 
 PROGRAM = """
 import os, signal

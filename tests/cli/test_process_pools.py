@@ -14,7 +14,7 @@ from tests.cli.process_pools import Adder, Sum
 from tests.cli.test_frozen_node import ROOT, wait_until
 from tests.helpers.long_cases import long_after
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="needs each start method")]
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs each start method")
 
 
 @pytest.mark.parametrize("loop", long_after(1, ["asyncio", "trio", "uvloop"]))

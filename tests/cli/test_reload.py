@@ -11,7 +11,7 @@ from anyio.abc import Process
 
 from tests.helpers.real_processes import is_running, until
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")]
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 
 PROGRAM = """
 import os, pathlib

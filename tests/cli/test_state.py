@@ -97,7 +97,7 @@ def test_actors_are_listed(store: str, capsys: pytest.CaptureFixture[str]) -> No
     assert [(each["type"], each["id"], each["revision"]) for each in listed] == [("cart", "a/b", 1), ("cart", "ann", 1)]
 
 
-@pytest.mark.parametrize("is_postgres", [False, pytest.param(True, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("is_postgres", [False, True])
 def test_projection_is_listed_reset_and_removed(
     is_postgres: bool, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -142,7 +142,6 @@ def test_actors_are_printed_while_the_others_are_read(
     assert printed == [0, 3, 1]  # the first page has a header
 
 
-@pytest.mark.extended
 def test_reader_of_the_output_may_end_early(store: str) -> None:
     """Such as ``head``."""
     reader, writer = os.pipe()
@@ -298,7 +297,6 @@ def test_database_of_another_program_is_not_changed(tmp_path: Path, capsys: pyte
     assert list(tmp_path.iterdir()) == [path]
 
 
-@pytest.mark.slow
 def test_postgres_database_of_another_program_is_not_changed(capsys: pytest.CaptureFixture[str]) -> None:
     database = new_database()
     with psycopg.connect(database, autocommit=True) as connection:

@@ -24,16 +24,17 @@ from casty_trio._stores.system_records import PROJECTIONS, Progress, update_reco
 from casty_trio._wire.serialization.stored.state_codec import encode
 from casty_trio.stores import StateStore
 from tests.durable.engine.notes import Do, ask, with_events
+from tests.helpers.event_loops import long_on_asyncio
 from tests.stores.postgres import new_database
 from tests.stores.runs.rows import start
 
-pytestmark = [pytest.mark.anyio, pytest.mark.extended]
+pytestmark = pytest.mark.anyio
 
 T = TypeVar("T")
 Capture = pytest.CaptureFixture[str]
 
 
-@pytest.fixture(params=["sqlite", pytest.param("postgres", marks=pytest.mark.slow)])
+@pytest.fixture(params=["sqlite", "postgres"])
 def location(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     return str(tmp_path / "shop.db") if request.param == "sqlite" else new_database()
 
@@ -224,7 +225,7 @@ def person(entity_id: str) -> Behavior[Do]:
     return with_events()
 
 
-@pytest.mark.slow
+@long_on_asyncio
 async def test_running_entity_has_forgotten_when_the_command_ends(location: str, capsys: Capture) -> None:
     """D14."""
     async with ClusteredActorSystem("shop", store=location) as node:
@@ -252,7 +253,6 @@ def test_deletion_that_no_owner_confirms_ends_with_a_note(
     assert "/tickets is deleted, but no node has confirmed" in capsys.readouterr().err
 
 
-@pytest.mark.slow
 def test_singleton_becomes_an_entity(location: str, capsys: Capture) -> None:
     async def before() -> None:
         async with ActorSystem("shop", store=location) as system:

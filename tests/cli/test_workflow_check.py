@@ -14,8 +14,6 @@ from casty_trio import ActorRef, ClusteredActorSystem, Entity, Workflow, step
 from casty_trio._cli.commands import main
 from casty_trio._node.monitoring import stored_workflows
 
-pytestmark = pytest.mark.extended
-
 Check = Callable[..., tuple[int, str]]
 
 

@@ -535,7 +535,6 @@ def test_long_ask_does_not_keep_the_client_at_a_leaving_contact() -> None:
     run_with_client(without_given_contacts(program), ("n1", "n2", "n3"), contacts=("n1",))
 
 
-@pytest.mark.extended
 def test_leaving_node_sends_away_a_client_that_receives_a_stream() -> None:
     """K3: callers of `send` keep the connection full."""
 

@@ -55,8 +55,6 @@ from tests.sim.shop import (
     open_shop,
 )
 
-pytestmark = pytest.mark.extended
-
 ADDRESSES = tuple((f"node-{number}", PORT) for number in range(1, 5))
 
 
@@ -174,7 +172,6 @@ def test_client_leaves_a_silent_contact() -> None:
     cluster(program)
 
 
-@pytest.mark.slow
 @pytest.mark.long
 def test_hundred_isolations_leak_no_task_ask_or_connection() -> None:
     """K3: each isolation takes a minute, and the client works after each.

@@ -148,7 +148,6 @@ def test_load_settings_accepts_a_role() -> None:
     assert Settings().receptionist.role == ""
 
 
-@pytest.mark.slow
 @pytest.mark.anyio
 async def test_client_skips_a_node_without_the_role(anyio_backend_name: str) -> None:
     """K6: on Trio and on asyncio. If the client knows no other node, the refusal is raised."""

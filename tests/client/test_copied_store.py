@@ -77,7 +77,6 @@ def test_client_on_a_copy_names_the_cause_also_during_an_outage(secret: bytes | 
     simulate(scenario, seed=1)
 
 
-@pytest.mark.slow
 async def test_sync_client_and_commands_name_the_cause(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     store, copy = str(tmp_path / "shop.db"), str(tmp_path / "copy.db")
 
@@ -96,7 +95,6 @@ async def test_sync_client_and_commands_name_the_cause(tmp_path: Path, capsys: p
         await trio.to_thread.run_sync(use_copy)
 
 
-@pytest.mark.slow
 async def test_client_connects_although_its_database_does_not_reply() -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         database = f"postgresql://shop@127.0.0.1:{silent.getsockname()[1]}/shop"
@@ -107,7 +105,6 @@ async def test_client_connects_although_its_database_does_not_reply() -> None:
                 assert len(client.topology.members) == 1
 
 
-@pytest.mark.slow
 async def test_client_connects_through_a_standby_that_lags() -> None:
     with with_standby() as (primary, standby, _):
         store, replica = primary.get_uri(), standby.get_uri()

@@ -33,8 +33,6 @@ from tests.cluster.remote.nodes import watcher
 from tests.helpers.internals import node_of
 from tests.sim.shop import PORT, Ctx, make_client, make_node, small_link
 
-pytestmark = pytest.mark.extended
-
 Program = Callable[[Simulation, list[ClusteredActorSystem], ClusterClient, Desks], Awaitable[object]]
 
 

@@ -28,7 +28,7 @@ from tests.stores.postgres import new_database
 Store = StateStore | str | Path
 
 
-@pytest.fixture(params=["memory", "sqlite", pytest.param("postgres", marks=pytest.mark.slow)])
+@pytest.fixture(params=["memory", "sqlite", "postgres"])
 def store(request: pytest.FixtureRequest, tmp_path: Path) -> Store:
     if request.param == "postgres":
         return new_database()
@@ -56,7 +56,6 @@ async def node_in_thread(store: Store) -> AsyncGenerator[None]:
         await anyio.to_thread.run_sync(thread.join)
 
 
-@pytest.mark.extended
 @pytest.mark.anyio
 async def test_client_finds_a_node_that_has_restarted_on_another_port(store: Store) -> None:
     async with AsyncExitStack() as stack:
@@ -68,7 +67,6 @@ async def test_client_finds_a_node_that_has_restarted_on_another_port(store: Sto
             assert await client.ask(ann, deposit(1), timeout=30) == 2
 
 
-@pytest.mark.slow
 async def test_client_only_reads_the_database_and_keeps_no_connection() -> None:
     dsn = new_database()
     with psycopg.connect(dsn, autocommit=True) as server:
@@ -78,7 +76,6 @@ async def test_client_only_reads_the_database_and_keeps_no_connection() -> None:
             await until(lambda: not server.execute("SELECT FROM pg_stat_activity WHERE usename = 'reader'").rowcount, 5)
 
 
-@pytest.mark.extended
 @pytest.mark.anyio
 async def test_client_names_a_missing_file_and_does_not_create_it(tmp_path: Path) -> None:
     with pytest.raises(ConnectError, match=r"shop\.db: there is no such file"):

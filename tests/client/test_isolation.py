@@ -19,7 +19,6 @@ QUICK = LinkSettings(handshake_timeout=0.5, close_timeout=0.1, keep_alive=0.05, 
 SETTINGS = Settings(link=QUICK, client=ClientSettings(establishing=0.5))
 
 
-@pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.timeout(400)
 async def test_a_hundred_isolations_leave_no_task_socket_or_memory_behind(caplog: pytest.LogCaptureFixture) -> None:

@@ -32,8 +32,6 @@ from tests.sim.shop import (
 )
 from tests.sim.steps import MAX_STEPS, count_lives
 
-pytestmark = pytest.mark.extended
-
 # --- Exit -------------------------------------------------------------------------------------------------------------
 
 

@@ -12,6 +12,7 @@ from casty_trio.errors import MessageTooLargeError
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Simulation, simulate
 from tests.helpers.internals import message_counts
+from tests.helpers.long_cases import long_after
 from tests.sim.shop import (
     NAME,
     SHARDS,
@@ -64,9 +65,8 @@ def ballast_of(rng: random.Random, kind: str) -> bytes:
     return b""
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("kind", ["small", "large"])
-@pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.parametrize("seed", long_after(1, [1, 2]))
 def test_ten_thousand_messages_arrive_in_order(kind: str, seed: int) -> None:
     """L1 and W2: tells, sends and asks of one entity keep their order, also if they are split into frames."""
 
@@ -167,7 +167,6 @@ def test_smaller_size_limit_of_client_and_node_applies() -> None:
     simulate(scenario, 1)
 
 
-@pytest.mark.slow
 async def test_large_messages_arrive_in_order_over_tcp() -> None:
     """W2: messages of 4 MiB are split and mixed with small ones. The queue is longer than the socket buffers."""
     settings = LinkSettings(handshake_timeout=60)

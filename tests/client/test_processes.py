@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import pytest
 import trio
 
 from casty_trio import ClusterClient, Settings
@@ -36,7 +35,6 @@ async def greet(client: ClusterClient) -> tuple[str, int]:
     return reply
 
 
-@pytest.mark.slow
 async def test_client_continues_after_its_contact_is_killed() -> None:
     """K3, K5: the next node gets only messages that are sent from then on. The killed node disappears from the services
     and from the contact points."""
@@ -76,7 +74,6 @@ async def test_client_continues_after_its_contact_is_killed() -> None:
             assert set(client.contact_points) == set(others)
 
 
-@pytest.mark.slow
 async def test_client_reconnects_to_a_node_restarted_on_its_port() -> None:
     """K3: the client reports the loss and the new connection."""
     async with processes(1, module=MODULE) as cluster:

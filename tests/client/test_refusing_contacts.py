@@ -27,8 +27,6 @@ from tests.sim.shop import (
     open_shop,
 )
 
-pytestmark = pytest.mark.extended
-
 FIRST, SECOND = ("node-1", PORT), ("node-2", PORT)
 SECRET = "0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJ"
 
@@ -167,7 +165,6 @@ def test_client_that_waits_a_few_seconds_for_its_cluster_logs_no_warning(caplog:
     assert not [text for text in caplog.messages if text.startswith("no connection to")]
 
 
-@pytest.mark.slow
 @pytest.mark.anyio
 async def test_refusals_are_handled_alike_on_trio_and_asyncio(anyio_backend_name: str) -> None:
     """K6: the client finds its cluster after another one. If two others refuse it, the error has a note."""

@@ -98,7 +98,6 @@ def test_every_client_gets_its_own_replies(count: int) -> None:
     simulate(scenario, count)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("count", [2, pytest.param(200, marks=pytest.mark.long)])
 async def test_every_client_gets_its_own_replies_over_tcp(count: int) -> None:
     """K2: all clients have the same default host and port, so only the connection distinguishes them."""

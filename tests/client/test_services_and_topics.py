@@ -21,7 +21,7 @@ from tests.client.node_in_thread import NodeInThread
 from tests.helpers.internals import runtime_of
 from tests.sim.shop import NAME, Carts, Ctx, GetAll, Late, Name, Put, carts_of, entity_request, request
 
-pytestmark = [pytest.mark.slow, pytest.mark.anyio]
+pytestmark = pytest.mark.anyio
 
 KEY: ServiceKey[Put | Name] = ServiceKey("both")
 NEWS: Topic[Put] = Topic("news")

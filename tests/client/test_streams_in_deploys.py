@@ -14,8 +14,6 @@ from casty_trio.settings import ShardingSettings
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.helpers.long_cases import long_after
 
-pytestmark = pytest.mark.extended
-
 NAMES = ("n1", "n2", "n3")
 
 HANDLED: list[tuple[str, int]] = []

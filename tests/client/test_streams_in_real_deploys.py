@@ -83,7 +83,6 @@ def recommended_settings(kind: str) -> str:
     return str(config)
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(sys.platform == "win32", reason="it needs SIGTERM")
 @pytest.mark.parametrize("kind", ["service", "sharded"])
 @pytest.mark.parametrize(

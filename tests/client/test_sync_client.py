@@ -36,8 +36,6 @@ from tests.node.monitoring.traces import Till, Traces
 from tests.stores.postgres import new_database
 from tests.web.server import PATIENCE, web_server
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(scope="module")
 def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:

@@ -13,7 +13,7 @@ from tests.client.diary import DIARIES, tell
 from tests.client.real_nodes import HOST, NAMES, ROOT, RealNodes
 from tests.helpers.real_processes import until
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform == "win32", reason="it needs SIGTERM")]
+pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="it needs SIGTERM")
 
 
 def read_diaries(folder: Path) -> list[list[int]]:

@@ -21,7 +21,7 @@ from casty_trio.events import ClientEvent
 from tests.client.node_in_thread import NodeInThread
 from tests.sim.shop import NAME, SHARDS, Carts, GetAll, Name, Put, entity_request
 
-pytestmark = [pytest.mark.slow, pytest.mark.anyio]
+pytestmark = pytest.mark.anyio
 
 KEY: ServiceKey[Put] = ServiceKey("nobody")
 

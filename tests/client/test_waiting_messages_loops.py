@@ -87,7 +87,6 @@ def test_messages_wait_until_the_restarted_node_serves() -> None:
     simulate(lambda sim: restart(make_node(sim, store=store), make_node(sim, store=store), make_client(sim)), seed=1)
 
 
-@pytest.mark.slow
 @pytest.mark.anyio
 async def test_messages_wait_until_the_restarted_node_serves_over_sockets(tmp_path: Path) -> None:
     store = str(tmp_path / "store.db")
@@ -112,7 +111,6 @@ def test_lone_node_holds_messages_only_for_clients_and_only_for_ten_seconds() ->
     simulate(scenario, seed=1)
 
 
-@pytest.mark.slow
 @pytest.mark.anyio
 async def test_concurrent_calls_wait_for_room(tmp_path: Path) -> None:
     async def call(name: str) -> None:

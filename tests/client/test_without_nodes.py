@@ -22,8 +22,6 @@ from casty_trio.testing._simulation import SimulatedEnv
 from tests.client.import_shop import Counting, Import, Queued, Shop, runs, simulated
 from tests.stores.postgres import new_database
 
-pytestmark = pytest.mark.extended
-
 
 @pytest.mark.parametrize("how", ["terminate", "kill", "power off"])
 @simulated
@@ -137,7 +135,6 @@ async def test_wrong_name_or_store_is_refused_without_nodes(shop: Shop) -> None:
 
 
 @pytest.mark.anyio
-@pytest.mark.slow
 @pytest.mark.parametrize("database", ["sqlite", "postgres"])
 async def test_client_starts_reads_and_cancels_workflows_while_all_nodes_are_down(tmp_path: Path, database: str) -> None:
     """J12."""
@@ -157,7 +154,6 @@ async def test_client_starts_reads_and_cancels_workflows_while_all_nodes_are_dow
         assert {key: info.status async for key, info in client.find(Queued)} == {"new": "cancelled", "old": "completed"}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("database", ["sqlite", "postgres"])
 def test_sync_client_uses_workflows_and_reports_the_missing_node_otherwise(tmp_path: Path, database: str) -> None:
     """J12."""

@@ -25,8 +25,6 @@ from casty_trio.stores import PostgresStore
 from tests.client.import_shop import Brief, Import, Inbox, Shop, runs, simulated
 from tests.stores.postgres import new_database, query
 
-pytestmark = pytest.mark.extended
-
 THROUGH_NODE = ClientSettings(needs_node=True)
 
 both_ways = pytest.mark.parametrize("settings", [ClientSettings(), THROUGH_NODE], ids=["store", "node"])
@@ -253,7 +251,6 @@ async def test_node_refuses_requests_that_no_handle_makes(shop: Shop) -> None:
 
 
 @pytest.mark.anyio
-@pytest.mark.slow
 async def test_client_whose_role_may_not_change_runs_asks_a_node() -> None:
     """J12."""
     database = new_database()
@@ -270,7 +267,6 @@ async def test_client_whose_role_may_not_change_runs_asks_a_node() -> None:
 
 
 @pytest.mark.anyio
-@pytest.mark.slow
 async def test_connection_to_the_store_is_replaced_if_broken_and_closed_if_idle(monkeypatch: pytest.MonkeyPatch) -> None:
     """J12."""
     monkeypatch.setattr("casty_trio._client.runs.IDLE_TIME", 0.5)

@@ -39,7 +39,7 @@ def recording(request: pytest.FixtureRequest) -> Path:
     return RECORDINGS / str(request.param)
 
 
-@pytest.fixture(params=["sqlite", pytest.param("postgres", marks=pytest.mark.slow)])
+@pytest.fixture(params=["sqlite", "postgres"])
 def store(request: pytest.FixtureRequest, recording: Path, tmp_path: Path) -> str:
     dump = (recording / f"{request.param}.sql").read_text(encoding="utf-8")
     if request.param == "postgres":
@@ -67,7 +67,6 @@ async def test_states_events_index_and_keyed_replies_continue(system: ClusteredA
     assert (await add(system, total(), 2), await add(system, ledger(), 2)) == (42, 52)
 
 
-@pytest.mark.extended
 async def test_stored_message_and_due_timer_take_effect(system: ClusteredActorSystem) -> None:
     bob = system.entity(Account, "bob")
     assert (await anext(system.follow(system.entity(Bonus, "cy"), Deposited)))[1] == Deposited(3)
@@ -84,7 +83,6 @@ async def test_shared_data_has_its_values(system: ClusteredActorSystem) -> None:
     assert await data.map("scores").counter("ann").read() == 4
 
 
-@pytest.mark.extended
 async def test_workflows_continue_without_repeating_their_steps(system: ClusteredActorSystem) -> None:
     system.serve(Checkout, "test")
     ended, paused, sleeping, waiting = (
@@ -112,7 +110,6 @@ async def test_queue_continues_with_its_waiting_workflows(system: ClusteredActor
     assert await system.workflow(Packing, "queued").result() == "queued for bob"
 
 
-@pytest.mark.extended
 async def test_jobs_keep_their_arguments_carried_values_and_outcomes(
     system: ClusteredActorSystem, request: pytest.FixtureRequest
 ) -> None:
@@ -126,7 +123,6 @@ async def test_jobs_keep_their_arguments_carried_values_and_outcomes(
     assert await failed.result() == "invoice 13 in en with [] for acme"
 
 
-@pytest.mark.extended
 async def test_waiting_job_keeps_its_unique_value(system: ClusteredActorSystem) -> None:
     assert (await system.job(send_invoice, delay=FAR, unique="ann").start(20)).id == "unique"
 

@@ -18,10 +18,11 @@ import casty_trio
 from casty_trio import ClusterClient
 from casty_trio._stores.postgres.runs import RUN_FUNCTIONS
 from tests.compatibility.upgraded_node import Tally, Visit, double
+from tests.helpers.long_cases import long_after
 from tests.stores.migrations import added_columns, run_sql
 from tests.stores.postgres import new_database
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.timeout(300)
 
 PACKAGE = Path(casty_trio.__file__).parent
 NODE = "import sys, trio; from tests.compatibility.upgraded_node import main; trio.run(main, sys.argv[1])"
@@ -68,7 +69,7 @@ async def keep_calling(client: ClusterClient, name: str, counts: Counter[str], d
         counts[name] += 2
 
 
-@pytest.mark.parametrize("database", ["sqlite", "postgres"])
+@pytest.mark.parametrize("database", long_after(1, ["postgres", "sqlite"]))
 async def test_only_an_incompatible_migration_needs_a_stop(database: str, tmp_path: Path) -> None:
     store = str(tmp_path / "shop.db") if database == "sqlite" else new_database()
     functions = [] if database == "sqlite" else [RUN_FUNCTIONS.replace("AS $$", "AS $$ /* corrected */")]

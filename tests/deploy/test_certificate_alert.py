@@ -13,7 +13,7 @@ from tests.deploy.cluster import COMMAND, ROOT
 from tests.deploy.prometheus import prometheus_server
 from tests.wire.transport.authority import Authority
 
-pytestmark = [pytest.mark.servers, pytest.mark.slow]
+pytestmark = pytest.mark.servers
 
 
 def test_alert_names_the_node_whose_certificate_ends_in_a_week(tmp_path: Path) -> None:

@@ -9,8 +9,6 @@ import tomllib
 from pathlib import Path
 from random import Random
 
-import pytest
-
 from tests.cluster.membership.chaos.processes import reserve_ports
 from tests.helpers.kubernetes import manifest
 
@@ -47,7 +45,6 @@ def test_node_is_not_process_1_of_its_pod() -> None:
     assert manifest()["StatefulSet"]["spec"]["template"]["spec"]["shareProcessNamespace"]
 
 
-@pytest.mark.slow
 def test_health_check_bypasses_a_proxy() -> None:
     with reserve_ports(2, Random()) as (port, unused_port):
         variables = {name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy")}

@@ -21,7 +21,7 @@ from tests.deploy.program import Mail, Printer, Refund, Till, back_up
 from tests.deploy.prometheus import DEPLOY, promtool
 from tests.stores.postgres import crash, query
 
-pytestmark = [pytest.mark.servers, pytest.mark.slow, pytest.mark.xdist_group("prometheus")]
+pytestmark = [pytest.mark.servers, pytest.mark.xdist_group("prometheus")]
 
 
 @pytest.fixture(scope="module")

@@ -8,9 +8,8 @@ from pathlib import Path
 import pytest
 from psycopg.conninfo import conninfo_to_dict
 
+from tests.helpers.long_cases import long_after
 from tests.stores.postgres import new_database, query
-
-pytestmark = pytest.mark.slow
 
 SETTINGS = """
 from casty_trio import Backoff
@@ -76,6 +75,7 @@ def project(request: pytest.FixtureRequest, tmp_path: Path) -> Project:
     return project
 
 
+@pytest.mark.parametrize("project", long_after(1, ["postgres", "sqlite"]), indirect=True)
 def test_tests_of_the_project_pass_and_leave_its_database_alone(project: Project) -> None:
     project.add_settings("INSTALLED_APPS += ['tests.django.backfill']")
     assert "Ran 0 tests" not in project.manage("test", "--buffer", "tests.django.in_test_database")
@@ -101,6 +101,7 @@ def test_one_command_runs_the_committed_tasks_and_jobs_and_the_schedules(project
     project.play("work_is_enqueued_before_the_first_node")
 
 
+@pytest.mark.parametrize("project", long_after(1, ["postgres", "sqlite"]), indirect=True)
 def test_results_show_a_timeout_a_killed_node_a_cancellation_and_a_retry(project: Project) -> None:
     """`task_finished` reports each failure, too."""
     project.play("node_is_killed")

@@ -16,8 +16,6 @@ from tests.docs.blocks import blocks
 
 GUIDES = Path(__file__).parents[2] / "docs/how-to"
 
-pytestmark = [pytest.mark.slow, pytest.mark.long]
-
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:

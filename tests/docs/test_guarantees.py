@@ -33,7 +33,6 @@ def tested() -> set[tuple[str, bool]]:
     return {each for text in sources if re.search(r'"""[A-Z]\d', text) for each in named_guarantees(text)}
 
 
-@pytest.mark.extended
 def test_each_guarantee_has_a_test_in_the_usual_run(tested: set[tuple[str, bool]]) -> None:
     assert {"L1", "D1", "C1"} <= GUARANTEES
     assert sorted(GUARANTEES - {name for name, _ in tested}) == []

@@ -22,6 +22,7 @@ from casty_trio.errors import ActorFailedError
 from casty_trio.testing import ActorFailures, Simulation, simulate
 from tests.actors.objects.desks import Caller
 from tests.docs.blocks import Block, blocks
+from tests.helpers.event_loops import long_on_asyncio
 from tests.node.objects.test_other_processes import client_of
 from tests.node.test_planned_stop_on_both_loops import node
 
@@ -116,6 +117,7 @@ each_recipe = pytest.mark.parametrize(
 )
 
 
+@long_on_asyncio
 @each_recipe
 @pytest.mark.anyio
 async def test_cancelled_local_callers_lose_nothing(
@@ -128,7 +130,6 @@ async def test_cancelled_local_callers_lose_nothing(
 
 
 @each_recipe
-@pytest.mark.extended
 def test_cancelled_callers_in_a_client_lose_nothing(
     name: str, args: list[object], check: Check, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -45,8 +45,6 @@ from tests.durable.entities.notebooks import Notebook, Written
 from tests.helpers.internals import node_of
 from tests.wire.transport.authority import Authority
 
-pytestmark = pytest.mark.extended
-
 PAGE = Path(__file__).parents[2] / "docs/explanation/security.md"
 NOTICES = {FrameKind.CANCEL, FrameKind.LEAVING, FrameKind.TERMINATED, FrameKind.WITHDRAWAL, FrameKind.RUN_HINT}
 """Frames that request nothing: they are about the client's own asks, connection and actors, or its writes to the store."""

@@ -106,8 +106,6 @@ class Reader:
         )
 
 
-@pytest.mark.slow
-@pytest.mark.long
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
 def test_commands_of_the_tutorial_print_the_documented_output(page: Path, tmp_path: Path) -> None:

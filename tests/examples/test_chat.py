@@ -15,7 +15,7 @@ from starlette.types import Receive, Scope, Send
 from casty_trio.testing import TestSystem
 from examples.chat.fake import create_app
 
-pytestmark = [pytest.mark.anyio, pytest.mark.extended]
+pytestmark = pytest.mark.anyio
 
 
 @pytest.fixture(scope="module")

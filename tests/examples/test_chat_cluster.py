@@ -13,7 +13,7 @@ from tests.examples.chat_servers import chat_server, fake_server
 from tests.stores.postgres import new_database
 from tests.web.server import PATIENCE, Server
 
-pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 
 TURNS = 12
 WORDS = 400  # 40 seconds, which is longer than the default times for a rebalance and for a leave

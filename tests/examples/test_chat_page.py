@@ -9,7 +9,7 @@ from playwright.sync_api import Page, expect
 from tests.examples.chat_servers import chat_server, fake_server
 from tests.helpers.browser import page as page
 
-pytestmark = [pytest.mark.slow, pytest.mark.servers]
+pytestmark = pytest.mark.servers
 
 
 def say(page: Page, text: str) -> None:

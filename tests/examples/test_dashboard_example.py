@@ -16,8 +16,6 @@ from tests.cluster.membership.chaos.processes import reserve_ports
 
 PROGRAM = Path(__file__).parents[2] / "examples" / "dashboard" / "run.py"
 
-pytestmark = [pytest.mark.slow, pytest.mark.long]
-
 
 @pytest.mark.parametrize("loop", ["trio", "asyncio"])
 def test_example_prints_the_address_of_its_dashboard_and_ends_at_ctrl_c(loop: str) -> None:

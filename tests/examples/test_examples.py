@@ -42,8 +42,6 @@ def programs() -> Iterator[Path]:
             yield path
 
 
-@pytest.mark.slow
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("program", "loop"),
     [
@@ -60,7 +58,6 @@ def test_example_prints_the_expected_output(program: Path, loop: str, monkeypatc
     assert run_program(program) == expected.read_text(encoding="utf-8")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("app", [path.name for path in programs() if path.parent == NURSERIES])
 def test_copied_tests_of_a_nursery_app_pass(app: str, tmp_path: Path) -> None:
     """The copy has neither our settings of pytest nor our `conftest.py`."""
@@ -120,7 +117,6 @@ def test_index_links_to_every_example() -> None:
     assert linked == {path.parent if path.name == "run.py" else path for path in programs()} | ENDLESS
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("app", "kind", "request_that_fails"),
     [("weather_station.py", socket.SOCK_DGRAM, b"cellar nan"), ("chat_server.py", socket.SOCK_STREAM, b"kitchen\ncrash\n")],

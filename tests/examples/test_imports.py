@@ -18,7 +18,7 @@ from casty_trio.testing import TestSystem
 from examples.imports import fake, flows, team
 from examples.imports.flows import Batch, Document, Import, Progress
 
-pytestmark = [pytest.mark.anyio, pytest.mark.extended]
+pytestmark = pytest.mark.anyio
 
 
 @pytest.fixture(scope="module")

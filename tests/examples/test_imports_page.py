@@ -9,7 +9,7 @@ from playwright.sync_api import Locator, Page, expect
 from tests.helpers.browser import page as page
 from tests.web.server import uvicorn
 
-pytestmark = [pytest.mark.slow, pytest.mark.servers]
+pytestmark = pytest.mark.servers
 
 
 def start_import(page: Page, tenant: str, count: int, odd: int = 0) -> Locator:

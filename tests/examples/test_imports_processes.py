@@ -23,8 +23,6 @@ from examples.imports.fake import Call
 from tests.stores.postgres import new_database, query
 from tests.web.server import PATIENCE, Server, uvicorn, web_server
 
-pytestmark = [pytest.mark.slow, pytest.mark.long]  # `nox -s tests -- examples` runs them in CI
-
 FAKE = "uvicorn examples.imports.fake:app --port {port} --no-access-log"
 APP = "examples.imports.app:app"
 DOCUMENTS = int(os.environ.get("CASTY_DOCUMENTS", "50"))

@@ -17,6 +17,7 @@ R = TypeVar("R")
 only_on_trio = pytest.mark.parametrize("loop_name", ["trio"])
 only_on_asyncio = pytest.mark.parametrize("loop_name", ["asyncio"])
 long_on_asyncio = pytest.mark.parametrize("loop_name", ["trio", pytest.param("asyncio", marks=pytest.mark.long)])
+"""For a test or a module whose subject does not depend on the event loop: CI runs it only on Trio."""
 
 
 def run(program: Callable[[], Awaitable[R]], loop_name: str, clock: MockClock | None = None) -> R:

@@ -26,7 +26,7 @@ import yaml
 from casty_trio._base.env import RealEnv
 from tests.helpers.etcd import etcd_server, free_ports, running
 
-NEEDS_KUBERNETES = [pytest.mark.servers, pytest.mark.slow, pytest.mark.xdist_group("kubernetes")]
+NEEDS_KUBERNETES = [pytest.mark.servers, pytest.mark.xdist_group("kubernetes")]
 
 GROUPS = {
     "endpointslices": "apis/discovery.k8s.io",

@@ -26,7 +26,6 @@ def run_pytest(folder: Path, source: str) -> tuple[int, str]:
     return done.returncode, done.stdout + done.stderr
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("source", [SKIPPED_TEST, SKIPPED_BY_MARK, SKIPPED_FILE], ids=["test", "mark", "file"])
 def test_skipped_test_fails_the_run_on_linux(tmp_path: Path, source: str) -> None:
     code, output = run_pytest(tmp_path, source)
@@ -34,7 +33,6 @@ def test_skipped_test_fails_the_run_on_linux(tmp_path: Path, source: str) -> Non
     assert ("no test may be on Linux" in output) == ON_LINUX, output
 
 
-@pytest.mark.slow
 def test_expected_failure_does_not_fail_the_run(tmp_path: Path) -> None:
     code, output = run_pytest(tmp_path, EXPECTED_FAILURE)
     assert code == 0, output

@@ -9,8 +9,6 @@ from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusterClien
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.node.test_planned_stop_on_both_loops import PAYMENTS, node, sender_for, spawn_at
 
-pytestmark = pytest.mark.extended
-
 
 async def sleep(ctx: ActorContext[int], seconds: int) -> None:
     await anyio.sleep(seconds)

@@ -141,7 +141,6 @@ async def test_end_of_a_block_finishes_open_work(
 
 @each_work
 @pytest.mark.parametrize("host", ["system", "node", "service", "entity", "singleton"])
-@pytest.mark.extended
 async def test_warning_counts_work_that_takes_too_long(
     autojump_clock: MockClock, caplog: pytest.LogCaptureFixture, kind: str, place: str, host: str
 ) -> None:
@@ -226,7 +225,6 @@ def test_move_finishes_open_work(caplog: pytest.LogCaptureFixture, kind: str, pl
     simulate(scenario, seed=1)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 async def test_move_over_a_real_connection_finishes_the_open_work_of_a_child(kind: str) -> None:
     work = Work(kind, "child", 0.2)

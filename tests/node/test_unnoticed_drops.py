@@ -19,8 +19,6 @@ from casty_trio.settings import ShardingSettings, SingletonSettings
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.node.test_planned_stop_on_both_loops import node, warnings_in
 
-pytestmark = pytest.mark.extended
-
 
 async def work(ctx: ActorContext[int], number: int) -> None:
     if number < 0:

@@ -17,6 +17,7 @@ from casty_trio import ClusteredActorSystem, WorkflowHandle, current_workflow
 from casty_trio.pydantic_ai import Answer, CastyDurability
 from casty_trio.stores import MemoryStore
 from casty_trio.testing import CrashingSystem, TestSystem, check_workflow
+from tests.helpers.event_loops import long_on_asyncio
 from tests.pydantic_ai.shop import DAY, Decision, Shop, Support, order_in
 
 APPROVED = "found, refunded, mailed"
@@ -74,7 +75,7 @@ async def waiting(
         yield system, ticket
 
 
-@pytest.mark.extended
+@long_on_asyncio
 @pytest.mark.anyio
 @in_each_form
 async def test_agent_waits_for_days_and_through_a_restart(form: Form) -> None:
@@ -89,7 +90,6 @@ async def test_agent_waits_for_days_and_through_a_restart(form: Form) -> None:
     assert (shop.effects, shop.requests, len(shop.questions)) == (ALL_EFFECTS, 4, int(form is with_token))
 
 
-@pytest.mark.slow
 async def test_wait_survives_the_restart_of_all_nodes_on_a_file(tmp_path: Path) -> None:
     shop = Shop()
 
@@ -111,7 +111,6 @@ async def test_wait_survives_the_restart_of_all_nodes_on_a_file(tmp_path: Path) 
     assert (shop.effects, shop.requests, len(shop.questions)) == (ALL_EFFECTS, 4, 1)
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     "form", [with_token, *(pytest.param(each, marks=pytest.mark.long) for each in (with_receive, with_waiting_tool))]
@@ -137,7 +136,6 @@ async def test_denied_tool_does_not_run(form: Form) -> None:
         assert (await ticket.result(), shop.effects) == (DENIED, NO_REFUND)
 
 
-@pytest.mark.extended
 @in_each_form
 async def test_timeout_denies_the_call_also_if_no_node_ran_meanwhile(form: Form) -> None:
     async with waiting(form(shop := Shop())) as (old, _):
@@ -177,7 +175,6 @@ class TwoOrders(Support):
         return " / ".join(each.output for each in await self.ctx.gather(self.agent.run(order), self.agent.run("18")))
 
 
-@pytest.mark.extended
 @in_each_form
 async def test_concurrent_runs_get_their_own_answers_in_reverse_order(form: Form) -> None:
     async with waiting(form(shop := Shop()), cls=TwoOrders) as (old, ticket):

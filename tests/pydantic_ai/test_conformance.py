@@ -22,8 +22,9 @@ from casty_trio._stores.runs.records import ExchangeResult, RunCommit, Take
 from casty_trio._stores.sqlite.runs import SqliteRuns
 from casty_trio.pydantic_ai import CastyDurability
 from casty_trio.stores import SqliteStore
+from tests.helpers.event_loops import long_on_asyncio
 
-pytestmark = [pytest.mark.slow, pytest.mark.anyio]
+pytestmark = [pytest.mark.anyio, long_on_asyncio]
 
 REPORT = "report"
 

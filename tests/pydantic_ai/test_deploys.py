@@ -18,8 +18,6 @@ from casty_trio.stores import MemoryStore
 from casty_trio.testing import CrashingSystem, TestSystem, check_workflow
 from tests.pydantic_ai.shop import Shop
 
-pytestmark = pytest.mark.extended
-
 Change = Callable[[Shop], dict[str, Any]]
 Outcome = tuple[str, list[str], int, int]
 

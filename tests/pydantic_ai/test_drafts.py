@@ -72,7 +72,6 @@ async def test_reader_gets_the_text_before_the_response_ends(entity_system: Test
         await read_until(drafts, "Hello, world")
 
 
-@pytest.mark.extended
 async def test_reader_that_comes_while_the_model_is_silent_gets_the_text(entity_system: TestSystem, writer: Writer) -> None:
     await writer.start(entity_system, drafts=lambda _: "room")
     async with follow_drafts(entity_system.pubsub, "room") as drafts:
@@ -83,7 +82,6 @@ async def test_reader_that_comes_while_the_model_is_silent_gets_the_text(entity_
     writer.write(None)
 
 
-@pytest.mark.extended
 async def test_failed_attempt_withdraws_its_text(entity_system: TestSystem, writer: Writer) -> None:
     async with follow_drafts(entity_system.pubsub, "s") as drafts:
         await writer.start(entity_system)

@@ -2,11 +2,7 @@
 
 from pathlib import Path
 
-import pytest
-
 from tests.helpers.run_program import run_program
-
-pytestmark = pytest.mark.slow
 
 PROGRAM = """
 import sys

@@ -12,6 +12,7 @@ from pydantic_ai import Agent
 from casty_trio import ClusteredActorSystem, Workflow
 from casty_trio._base.event_loop.loop_thread import await_on_asyncio
 from casty_trio.pydantic_ai import CastyDurability
+from tests.helpers.event_loops import long_on_asyncio
 from tests.pydantic_ai.scripts import Script, calls
 
 
@@ -33,7 +34,7 @@ def toolset(tmp_path: Path) -> Any:
     return MCPToolset(StdioTransport(sys.executable, arguments, log_file=tmp_path / "log"), id="orders", init_timeout=60)
 
 
-@pytest.mark.slow
+@long_on_asyncio
 @pytest.mark.anyio
 async def test_parallel_calls_reach_a_server_in_another_process_once(tmp_path: Path, toolset: Any) -> None:
     script = Script([*calls("refund", order=1), *calls("refund", order=2)], "done")

@@ -12,9 +12,10 @@ from casty_trio import Entity, current_workflow, step
 from casty_trio.errors import WorkflowPausedError
 from casty_trio.pydantic_ai import CastyDurability
 from casty_trio.testing import ActorFailures, TestSystem
+from tests.helpers.event_loops import long_on_asyncio
 from tests.pydantic_ai.scripts import Script, calls, replayed_result, start
 
-pytestmark = [pytest.mark.anyio, pytest.mark.extended]
+pytestmark = [pytest.mark.anyio, long_on_asyncio]
 
 
 async def look_up() -> dict[str, int]:

@@ -18,8 +18,6 @@ from casty_trio.errors import WorkflowPausedError
 from casty_trio.testing import ScenarioSystem, TestSystem, check_workflow
 from tests.helpers.run_program import run_program
 
-pytestmark = pytest.mark.slow
-
 STEPS = ["find 17", "find 18", "model 0", "model 1", "model 2", "refund 17", "refund 18"]
 REPLY = "lost 17; lost 18; refunded 17; refunded 18"
 

@@ -219,7 +219,6 @@ class Conversation(Workflow[int, bytes]):
         return ModelMessagesTypeAdapter.dump_json(messages, exclude_none=True)
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(600)
 async def test_conversation_of_200_turns_stores_at_most_three_times_its_size(tmp_path: Path) -> None:
     """Each turn lists a toolset whose definitions are much larger than the turn."""

@@ -14,8 +14,6 @@ from casty_trio.testing import Conditions, Simulation, simulate
 from tests.cluster.membership.simulated_clusters import Cluster, cluster
 from tests.helpers.long_cases import long_after
 
-pytestmark = pytest.mark.extended
-
 
 @dataclass
 class Count:
@@ -53,7 +51,7 @@ async def call(system: ClusteredActorSystem, entity_id: str, has_store: bool) ->
     return await system.ask(system.entity_ref("echo", entity_id), Ping, timeout=5)
 
 
-@pytest.mark.parametrize("seed", long_after(4, range(1, 201)))
+@pytest.mark.parametrize("seed", long_after(2, range(1, 201)))
 def test_one_end_of_a_broken_link_stays_out_until_it_is_repaired(seed: int) -> None:
     """C13: all entities reply within a minute, and the attempts of the removed node to join change nothing."""
     rng = Random(seed)

@@ -15,7 +15,6 @@ ROOT = Path(__file__).parents[2]
 
 
 @pytest.mark.long
-@pytest.mark.slow
 def test_processes_with_different_hash_seeds_print_the_same_digest() -> None:
     programs = [
         subprocess.Popen(
@@ -32,7 +31,6 @@ def test_processes_with_different_hash_seeds_print_the_same_digest() -> None:
     assert len(set(output)) == 1, output
 
 
-@pytest.mark.slow
 def test_digest_depends_only_on_the_seed(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.CRITICAL)
     one, same, other = (simulate(canary.scenario, seed) for seed in (3, 3, 4))

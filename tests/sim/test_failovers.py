@@ -20,8 +20,6 @@ from tests.cluster.membership.simulated_clusters import Cluster, cluster, run
 from tests.helpers.long_cases import long_after
 from tests.stores.standby import stop_replication
 
-pytestmark = pytest.mark.extended
-
 DAY = 86_400
 
 

@@ -9,8 +9,6 @@ import pytest
 from tests.helpers.fault_plans.runner import run_plan
 from tests.sim.jobs import SWARM, jobs
 
-pytestmark = pytest.mark.extended
-
 FIGURES = (
     *("admissions up to the limit", "admissions up to the limit_per_key", "ordered pairs", "told starts", "children"),
     *("paused by a bug", "paused by old code", "paused by crashes", "runs of lost nodes", "messages", "checks of progress"),

@@ -9,8 +9,6 @@ from tests.helpers.fault_plans.runner import run_plan
 from tests.sim.majorities import KINDS
 from tests.sim.shared import shared
 
-pytestmark = pytest.mark.extended
-
 
 def plan(seed: int) -> Plan:
     return Plan(seed, nodes=3, length=45.0, calm=20.0)

@@ -5,9 +5,8 @@ from __future__ import annotations
 import pytest
 
 from tests.helpers.fault_plans.runner import run_plan
+from tests.helpers.long_cases import long_after
 from tests.sim.methods import SWARM, methods
-
-pytestmark = pytest.mark.extended
 
 FIGURES = ("stored sale", "stored copy", "stored reminder", "repeated nested calls", "repeated keys", "followed events")
 
@@ -19,8 +18,7 @@ def test_simulation_uses_all_features_of_methods(seed: int) -> None:
     assert [name for name in (*FIGURES, "searches", "shared commits") if not figures.get(name)] == []
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", long_after(1, range(20)))
 def test_methods_keep_their_guarantees_under_faults(seed: int) -> None:
     """E1, E2, E3, E4, E5. The mutants use these seeds: only about one in four shows an index that is stored too late."""
     assert run_plan(methods, SWARM.plan(seed)).figures["runs"] > 0

@@ -13,8 +13,6 @@ from tests.helpers.fault_plans.runner import run_plan
 from tests.helpers.long_cases import long_after
 from tests.sim.projections import SWARM, projections
 
-pytestmark = pytest.mark.extended
-
 
 @pytest.mark.parametrize("seed", long_after(1, range(200)))
 def test_singletons_leases_and_projections_survive_random_faults(seed: int) -> None:

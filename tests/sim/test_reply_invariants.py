@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-import pytest
-
 from tests.helpers.fault_plans.faults import Leave
 from tests.helpers.fault_plans.plan import Plan
 from tests.helpers.fault_plans.runner import run_plan
 from tests.sim.clustered import clustered
-
-pytestmark = pytest.mark.extended
 
 
 def test_ask_ends_early_if_its_reply_cannot_be_sent() -> None:

@@ -14,8 +14,6 @@ from casty_trio.testing import Conditions, Simulation, simulate
 from tests.helpers.long_cases import long_after
 from tests.sim.shop import NAME, PORT, Ctx, assert_no_message_lost, entity_request, make_client, running_tasks, small_link
 
-pytestmark = pytest.mark.extended
-
 ASK_ERRORS = (ActorStoppedError, AskTimeoutError, MailboxFullError, OutcomeUnknownError)
 """Errors of asks while the node leaves or is killed, or the client is overloaded."""
 

@@ -34,7 +34,6 @@ CRASHES_AND_PARTITIONS = Swarm(
 
 
 @pytest.mark.long
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", [4, 5])
 def test_listings_are_correct_after_crashes_and_partitions(seed: int) -> None:
     """R1, R2: nodes and clients list exactly the running actors."""

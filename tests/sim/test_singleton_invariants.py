@@ -27,8 +27,6 @@ BUSY = Plan(seed=55, nodes=3, steps=LEAVES, length=35.0, calm=40.0)
 QUIET = Plan(seed=3, nodes=3, length=10.0, calm=20.0)
 
 
-@pytest.mark.long
-@pytest.mark.slow
 def test_singleton_runs_once_and_handles_all_items_without_faults() -> None:
     """S8: nodes start at the same time, and leave one after the other."""
     figures = run_plan(planned, PLANNED).figures

@@ -16,8 +16,6 @@ from tests.helpers.fault_plans.runner import Bench, run_plan
 from tests.sim.accounts import accounts
 from tests.sim.splits import SWARM, ExpiringLease, OneCluster, echoes, splits
 
-pytestmark = pytest.mark.extended
-
 PLAN = Plan(seed=1, nodes=3, steps=(LongPause(at=10, node="node-3", seconds=55, offline=25),), length=91, calm=40)
 
 

@@ -20,8 +20,6 @@ from tests.sim.store_splits import (
     store_splits,
 )
 
-pytestmark = pytest.mark.extended
-
 
 def run(kind: type[Partition], seconds: float) -> dict[str, float]:
     """Split three nodes, and return the figures."""

@@ -14,8 +14,6 @@ from tests.helpers.long_cases import long_after
 from tests.sim.store_server import StoreFault
 from tests.sim.stored_members import SWARM, stored_members
 
-pytestmark = pytest.mark.extended
-
 BY_MAJORITY: Final = "marks by a majority"
 OF_STILL_COUNTERS: Final = "marks of members whose counter stood still"
 

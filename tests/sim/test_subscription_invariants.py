@@ -15,7 +15,6 @@ LEAVE = Leave(at=10.0, node="node-1", seconds=5.0)
 PLAN = Plan(seed=3, nodes=2, steps=(LEAVE,), length=15.0, calm=25.0)
 
 
-@pytest.mark.extended
 def test_no_subscription_outlives_its_entity() -> None:
     """L13: entities subscribe to events and listings, and are passivated."""
     assert run_plan(clustered, PLAN).figures["peak subscriptions"] > 4

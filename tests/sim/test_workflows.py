@@ -7,8 +7,6 @@ import pytest
 from tests.helpers.fault_plans.runner import run_plan
 from tests.sim.workflows import SWARM, workflows
 
-pytestmark = pytest.mark.extended
-
 FIGURES = (
     *("completed", "cancelled", "paused", "replayed actions", "repeated steps", "received notes", "compensating actions"),
     *("call", "group", "race", "timeout", "child", "cancelled child"),

@@ -21,11 +21,12 @@ from casty_trio.sql import Outbox
 from casty_trio.sql._outbox import take_rows
 from casty_trio.stores import StateStore
 from casty_trio.testing import TestSystem
+from tests.helpers.event_loops import long_on_asyncio
 from tests.sql.sessions import new_database
 from tests.sql.test_moving_rows import has_rows, letters, moved, opened, session
 from tests.sql.test_outbox import Approval, Lines, Review
 
-pytestmark = [pytest.mark.anyio, pytest.mark.extended]
+pytestmark = pytest.mark.anyio
 
 
 @pytest.fixture(params=["sqlite", "postgresql"])
@@ -59,6 +60,7 @@ async def mail_of(store: StateStore, name: str) -> list[bytes]:
     return [each.body for each in found.row.events]
 
 
+@long_on_asyncio
 async def test_only_an_accepted_commit_appends_its_commands(store: StateStore) -> None:
     claim = StateClaim("Desk", "1", 1)
     await store.claim([claim])
@@ -69,6 +71,7 @@ async def test_only_an_accepted_commit_appends_its_commands(store: StateStore) -
     assert (await mail_of(store, "1"), await moved(store)) == ([b"b", b"a"], [b"letter"])
 
 
+@long_on_asyncio
 async def test_nodes_that_deliver_concurrently_keep_the_order_and_double_nothing(
     store: StateStore, database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -90,6 +93,7 @@ async def test_late_node_does_not_take_a_new_row_for_a_delivered_one(store: Stat
     assert (result.verdict, await has_rows(store)) == ("skipped", True)
 
 
+@long_on_asyncio
 async def test_undeliverable_commands_are_set_aside_and_hold_up_no_other(store: StateStore, database: str) -> None:
     with session(database) as connection:
         connection.execute("CREATE UNIQUE INDEX refusal ON casty_run (kind)")

@@ -94,7 +94,6 @@ async def site(database: tuple[str, str]) -> AsyncIterator[Site]:
         yield Site(node, *database)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("cls", [InThread, OnLoop])
 async def test_step_replaces_a_broken_connection(site: Site, cls: type[Workflow[str, int]]) -> None:
     first = await site.run(cls)

@@ -34,7 +34,6 @@ def database_with_notes(kind: str, folder: Path) -> str:
     return database
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("kind", KINDS)
 async def test_statement_runs_in_the_transaction_of_the_session(kind: str, tmp_path: Path) -> None:
     database = database_with_notes(kind, tmp_path)
@@ -46,7 +45,6 @@ async def test_statement_runs_in_the_transaction_of_the_session(kind: str, tmp_p
     assert query(database, "SELECT * FROM note") == []
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("kind", KINDS)
 async def test_session_in_autocommit_mode_has_no_transaction(kind: str, tmp_path: Path) -> None:
     database = database_with_notes(kind, tmp_path)
@@ -97,7 +95,6 @@ def test_other_objects_are_refused() -> None:
         sync_driver(Session(sqlalchemy.create_mock_engine("mysql://", print)))  # type: ignore[arg-type] # it has a dialect
 
 
-@pytest.mark.extended
 def test_no_database_library_is_imported() -> None:
     program = "import sys, casty_trio.sql; assert not {'sqlalchemy', 'django', 'psycopg', 'asyncpg'} & set(sys.modules)"
     subprocess.run([sys.executable, "-c", program], check=True)

@@ -43,7 +43,6 @@ async def wait_until_blocked(database: str) -> None:
             await anyio.sleep(0.01)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("kind", KINDS)
 async def test_call_is_first_until_an_attempt_has_committed(kind: str, tmp_path: Path) -> None:
     """J11."""
@@ -52,7 +51,6 @@ async def test_call_is_first_until_an_attempt_has_committed(kind: str, tmp_path:
     assert [await attempt(kind, database, "b", commit=commit) for commit in (False, True)] == [True, True]
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("kind", KINDS)
 async def test_session_without_a_transaction_is_refused(kind: str, tmp_path: Path) -> None:
     """J11."""
@@ -61,7 +59,6 @@ async def test_session_without_a_transaction_is_refused(kind: str, tmp_path: Pat
             await is_first(opened)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("kind", KINDS)
 async def test_pruning_deletes_only_old_calls(kind: str, tmp_path: Path) -> None:
     database = new_database(kind, tmp_path)
@@ -72,7 +69,6 @@ async def test_pruning_deletes_only_old_calls(kind: str, tmp_path: Path) -> None
     assert query(database, "SELECT call_id FROM casty_first_time") == [("new",)]
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("commit", [True, False])
 @pytest.mark.parametrize("has_table", [True, False])
 @pytest.mark.parametrize("kind", ["django postgresql", "asyncpg postgresql"])

@@ -20,7 +20,7 @@ from casty_trio.testing import TestSystem
 from tests.sql.sessions import new_database, query, url
 from tests.stores import postgres
 
-pytestmark = [pytest.mark.anyio, pytest.mark.extended]
+pytestmark = pytest.mark.anyio
 
 
 @pytest.fixture(scope="module")

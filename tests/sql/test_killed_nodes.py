@@ -15,10 +15,11 @@ import pytest
 from casty_trio import ClusterClient
 from casty_trio.settings import ClientSettings
 from casty_trio.sql import Outbox
+from tests.helpers.long_cases import long_after
 from tests.sql.booking_node import FATAL, Booking, Tally
 from tests.sql.sessions import KINDS, Transaction, new_database, query, transaction
 
-pytestmark = [pytest.mark.anyio, pytest.mark.slow]
+pytestmark = pytest.mark.anyio
 
 ROOT = Path(__file__).parents[2]
 
@@ -73,7 +74,7 @@ class Guests:
             await asyncio.sleep(0.02)  # spreads the commits over the deliveries
 
 
-@pytest.mark.parametrize("dialect", ["postgresql", "sqlite"])
+@pytest.mark.parametrize("dialect", long_after(1, ["postgresql", "sqlite"]))
 async def test_commits_start_once_and_rollbacks_nothing_while_nodes_are_killed(
     dialect: str, nodes: list[subprocess.Popen[bytes]], tmp_path: Path
 ) -> None:

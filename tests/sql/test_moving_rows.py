@@ -33,11 +33,12 @@ from casty_trio.sql import Outbox
 from casty_trio.sql._outbox import take_rows
 from casty_trio.stores import MemoryStore, SqliteStore, StateStore
 from casty_trio.testing import TestSystem
+from tests.helpers.event_loops import long_on_asyncio
 from tests.sql.sessions import new_database, query
 from tests.sql.test_outbox import Approval, Lines, Note, Notebook, Review
 from tests.stores import postgres
 
-pytestmark = [pytest.mark.anyio, pytest.mark.extended]
+pytestmark = pytest.mark.anyio
 
 
 @pytest.fixture(params=["sqlite", "postgresql"])
@@ -96,6 +97,7 @@ async def test_order_holds_when_a_batch_ends_inside_a_transaction(database: str)
         assert not await has_rows(store)
 
 
+@long_on_asyncio
 async def test_large_rows_are_moved_in_smaller_batches(database: str) -> None:
     async with opened(database) as store:
         with session(database) as connection:
@@ -119,6 +121,7 @@ async def test_transaction_that_commits_after_later_ones_is_not_missed() -> None
         assert await moved(store) == [b"quick 1", b"quick 2", b"slow 1", b"slow 2"]
 
 
+@long_on_asyncio
 async def test_nodes_that_move_concurrently_keep_the_order_and_double_nothing(database: str) -> None:
     """J10."""
     contents = [b"%d" % number for number in range(300)]
@@ -318,6 +321,7 @@ async def real_node(database: str) -> AsyncIterator[ClusteredActorSystem]:
         yield system
 
 
+@long_on_asyncio
 async def test_rows_wait_for_the_first_node(database: str) -> None:
     """J10."""
     outbox = Outbox(database)
@@ -331,6 +335,7 @@ async def test_rows_wait_for_the_first_node(database: str) -> None:
         assert await system.entity(Notebook, "book").read() == ["before any node", "beside a node"]
 
 
+@long_on_asyncio
 async def test_log_and_errors_name_an_open_transaction_that_stalls_sqlite(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -377,6 +382,7 @@ async def test_insert_waits_for_a_writer_instead_of_failing_on_an_old_snapshot(t
 OTHER_PROCESS = "import sqlite3, sys; c = sqlite3.connect(sys.argv[1]); print(*c.execute(sys.argv[2]).fetchone()); c.close()"
 
 
+@long_on_asyncio
 async def test_connections_of_the_program_do_not_end_the_locks_of_a_store_in_its_process(tmp_path: Path) -> None:
     """Otherwise, the other process would delete the log when it closes, or the guard of the store would fail a call."""
     path, count = str(tmp_path / "app.db"), 100

@@ -97,7 +97,6 @@ async def start(opened: Transaction, outbox: Outbox, name: str) -> None:
     await opened.call(outbox.start_sync, outbox.start, Note, name, name)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("kind", KINDS)
 async def test_only_committed_starts_run_and_each_once(kind: str, system: TestSystem, tmp_path: Path) -> None:
     """J10. No node has created the tables, and the first rollback may remove the outbox again."""
@@ -118,7 +117,6 @@ async def test_only_committed_starts_run_and_each_once(kind: str, system: TestSy
     assert sorted(await lines(system)) == ["committed", "told"]
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("kind", KINDS)
 async def test_batch_arrives_in_order_and_one_with_a_wrong_item_not_at_all(
     kind: str, system: TestSystem, tmp_path: Path
@@ -159,7 +157,6 @@ async def test_session_on_another_database_is_refused_although_that_has_an_outbo
     assert query(other, "SELECT id FROM casty_outbox") == [("2",)]
 
 
-@pytest.mark.extended
 def test_database_with_the_same_name_on_another_server_is_refused_but_a_restart_is_not() -> None:
     with postgres.postgres_server(fsync=False) as server:
         outbox = Outbox(server.get_uri())
@@ -314,7 +311,6 @@ sys.exit(child and os.waitpid(child, 0)[1])
 """
 
 
-@pytest.mark.extended
 def test_forked_program_needs_no_loop_or_other_library_and_gives_each_call_its_own_id(tmp_path: Path) -> None:
     subprocess.run([sys.executable, "-c", FORKING_PROGRAM, tmp_path / "app.db"], check=True, timeout=60)
     assert query(str(tmp_path / "app.db"), "SELECT count(DISTINCT message) FROM casty_outbox") == [(3,)]

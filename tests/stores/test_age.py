@@ -30,7 +30,6 @@ async def test_reply_stays_if_the_clock_of_the_store_jumps_forward(autojump_cloc
     assert await store.replies(["a.0.1"]) == [b"yes"]
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("nodes", [1, 4])
 async def test_reply_stays_for_ten_minutes_with_any_number_of_nodes(autojump_clock: MockClock, nodes: int) -> None:
     """D6."""

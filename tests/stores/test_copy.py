@@ -39,11 +39,12 @@ from casty_trio.errors import SettingsError
 from casty_trio.sql import first_time_sync
 from casty_trio.stores import MemoryStore, StateStore
 from casty_trio.testing import Simulation, simulate
+from tests.helpers.event_loops import long_on_asyncio
 from tests.sim.shop import make_node
 from tests.stores.postgres import new_database
 from tests.stores.runs.rows import TAKE, add_member, commit, end, start
 
-pytestmark = [pytest.mark.anyio, pytest.mark.extended]
+pytestmark = pytest.mark.anyio
 
 T = TypeVar("T")
 
@@ -385,6 +386,7 @@ def counter(name: str) -> Behavior[ActorRef[int]]:
     return Behaviors.durable_state(initial_state=0, on_command=on_command)
 
 
+@long_on_asyncio
 async def test_cluster_on_the_copy_is_independent_of_the_running_original(target: str, tmp_path: Path) -> None:
     async def add(node: ClusteredActorSystem) -> int:
         return await node.ask(node.entity_ref("counter", "ann"), lambda reply_to: reply_to, timeout=30)
@@ -427,7 +429,6 @@ copy_store(*map(parse_store, sys.argv[1:]), messages=True, now=0, progress=lambd
 
 
 @pytest.mark.long
-@pytest.mark.slow
 def test_copy_whose_process_has_died_can_be_repeated(
     target: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -57,7 +57,6 @@ CONDITIONS = {
 }
 
 
-@pytest.mark.slow
 async def test_only_errors_of_postgres_about_data_are_refusals() -> None:
     database, found = new_database(), dict[str, bool]()
     store = PostgresStore(database)
@@ -72,7 +71,6 @@ async def test_only_errors_of_postgres_about_data_are_refusals() -> None:
     assert found == CONDITIONS
 
 
-@pytest.mark.slow
 async def test_lost_connection_to_postgres_is_no_refusal() -> None:
     database = new_database()
     store = PostgresStore(database)
@@ -124,7 +122,7 @@ def limit_states_in_sqlite(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("timer", ["", "reminder"], ids=["message", "timer"])
-@pytest.mark.parametrize("kind", ["sqlite", pytest.param("postgres", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("kind", ["sqlite", "postgres"])
 async def test_stored_message_whose_change_is_refused_is_set_aside(
     kind: str, timer: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

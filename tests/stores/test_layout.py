@@ -26,11 +26,12 @@ from casty_trio.errors import SettingsError, StoreUnavailableError
 from casty_trio.settings import ActorSettings
 from casty_trio.stores import PostgresStore, StateStore
 from tests.durable.engine.accounts import account, deposit
+from tests.helpers.event_loops import long_on_asyncio
 from tests.stores.conformance import check_state_store
 from tests.stores.migrations import add_migration, added_columns, run_sql
 from tests.stores.postgres import new_database, query
 
-pytestmark = [pytest.mark.anyio, pytest.mark.slow]
+pytestmark = pytest.mark.anyio
 
 ROLES = count(1)
 
@@ -84,6 +85,7 @@ def new_role(database: str) -> tuple[str, str]:
 # --- Migrations -------------------------------------------------------------------------------------------------------
 
 
+@long_on_asyncio
 async def test_nodes_that_start_together_apply_a_migration_once(location: str, monkeypatch: pytest.MonkeyPatch) -> None:
     await add_one(location)
     identity = await identity_of(parse_store(location))
@@ -93,6 +95,7 @@ async def test_nodes_that_start_together_apply_a_migration_once(location: str, m
     assert await add_one(location) == 2
 
 
+@long_on_asyncio
 @pytest.mark.parametrize("isolation", ["read committed", "repeatable read", "serializable"])
 @pytest.mark.parametrize("schema", ["", "&schema=bank"])
 async def test_nodes_that_start_together_create_one_store(isolation: str, schema: str) -> None:
@@ -102,6 +105,7 @@ async def test_nodes_that_start_together_create_one_store(isolation: str, schema
     assert len(await open_together(database + schema)) == 1
 
 
+@long_on_asyncio
 async def test_failed_migration_changes_nothing(location: str, monkeypatch: pytest.MonkeyPatch) -> None:
     await add_one(location)
     add_migration(monkeypatch, "DELETE FROM casty_entity", "DROP TABLE missing")
@@ -111,6 +115,7 @@ async def test_failed_migration_changes_nothing(location: str, monkeypatch: pyte
     assert await add_one(location) == 2
 
 
+@long_on_asyncio
 async def test_node_refuses_a_newer_layout(
     location: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -165,6 +170,7 @@ def test_printed_statements_create_and_migrate_the_tables(
     assert run_sql(location, "SELECT visits, layout FROM casty_entity, casty_store") == [(1, 2)]
 
 
+@long_on_asyncio
 async def test_role_that_may_not_create_tables_works_after_an_administrator_has_run_the_script() -> None:
     database = new_database()
     _, restricted = new_role(database)
@@ -221,6 +227,7 @@ def test_incompatible_migration_is_refused_until_the_nodes_have_stopped(
     assert run_sql(location, LAYOUTS) == [(3, 2)]
 
 
+@long_on_asyncio
 async def test_system_without_heartbeats_cannot_write_to_sqlite_after_an_incompatible_migration(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -236,6 +243,7 @@ async def test_system_without_heartbeats_cannot_write_to_sqlite_after_an_incompa
     assert run_sql(location, "SELECT revision FROM casty_entity") == [(1,)]
 
 
+@long_on_asyncio
 async def test_system_without_heartbeats_prevents_an_incompatible_migration_of_its_schema(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -252,6 +260,7 @@ async def test_system_without_heartbeats_prevents_an_incompatible_migration_of_i
     assert await add_one(database) == 2
 
 
+@long_on_asyncio
 async def test_migration_names_a_long_transaction_and_does_not_queue_behind_it(monkeypatch: pytest.MonkeyPatch) -> None:
     database = new_database()
     await identity_of(PostgresStore(database))
@@ -315,6 +324,7 @@ def test_reader_creates_nothing(location: str, tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
+@long_on_asyncio
 async def test_reader_cannot_write(location: str) -> None:
     await add_one(location)
     store = parse_store(location)
@@ -325,6 +335,7 @@ async def test_reader_cannot_write(location: str) -> None:
     await store.close()
 
 
+@long_on_asyncio
 async def test_role_that_may_only_select_can_read() -> None:
     database = new_database()
     await add_one(database)
@@ -340,6 +351,7 @@ async def test_role_that_may_only_select_can_read() -> None:
 # --- Schemas ----------------------------------------------------------------------------------------------------------
 
 
+@long_on_asyncio
 @pytest.mark.parametrize("schema", ["bank", "My Bank.v-2", "select", "casty_bank"])
 async def test_store_uses_only_its_schema(schema: str) -> None:
     database = new_database()
@@ -351,12 +363,14 @@ async def test_store_uses_only_its_schema(schema: str) -> None:
     assert query(database, "SELECT DISTINCT schemaname FROM pg_stat_user_tables") == [(schema,)]
 
 
+@long_on_asyncio
 async def test_stores_in_two_schemas_are_separate(caplog: pytest.LogCaptureFixture) -> None:
     database = new_database()
     assert [await add_one(database + each) for each in ("", "&schema=test", "", "&schema=test")] == [1, 1, 2, 2]
     assert caplog.messages == ["created an empty store in the schema test; other stores are in casty_trio"]
 
 
+@long_on_asyncio
 async def test_new_first_schema_of_the_search_path_does_not_hide_the_state(monkeypatch: pytest.MonkeyPatch) -> None:
     database = new_database()
     await add_one(database)
@@ -365,6 +379,7 @@ async def test_new_first_schema_of_the_search_path_does_not_hide_the_state(monke
     assert await add_one(database) == 2
 
 
+@long_on_asyncio
 async def test_node_refuses_to_start_anew_if_the_store_is_in_another_schema() -> None:
     database = new_database()
     await add_one(database)
@@ -374,6 +389,7 @@ async def test_node_refuses_to_start_anew_if_the_store_is_in_another_schema() ->
     assert await add_one(PostgresStore(database, schema="previous")) == 2
 
 
+@long_on_asyncio
 async def test_store_keeps_its_schema_when_another_store_appears() -> None:
     database = new_database()
     store = PostgresStore(database)
@@ -422,6 +438,7 @@ async def test_every_table_has_a_key() -> None:
     assert query(database, f"SELECT relname FROM pg_stat_user_tables WHERE {without_key}") == []
 
 
+@long_on_asyncio
 async def test_order_of_strings_does_not_depend_on_the_operating_system() -> None:
     database = new_database()
     await identity_of(PostgresStore(database))

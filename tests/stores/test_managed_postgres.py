@@ -25,9 +25,10 @@ from casty_trio.leases import PostgresLease
 from casty_trio.sql import Outbox, first_time_sync
 from casty_trio.stores import PostgresStore
 from tests.cluster.remote.nodes import until
+from tests.helpers.event_loops import long_on_asyncio
 from tests.stores.postgres import new_database, pgbouncer, query, shared_server
 
-pytestmark = [pytest.mark.anyio, pytest.mark.slow]
+pytestmark = pytest.mark.anyio
 
 
 class Visits(Entity[int]):
@@ -76,6 +77,7 @@ async def use_all_tables(dsn: str) -> None:
 # --- Schemas and grants -----------------------------------------------------------------------------------------------
 
 
+@long_on_asyncio
 async def test_autogenerate_of_alembic_proposes_nothing(managed: Managed) -> None:
     await use_all_tables(managed.dsn)
     models = sqlalchemy.MetaData()
@@ -98,6 +100,7 @@ async def test_tables_get_their_schemas_through_a_pooler() -> None:
     assert set(query(database, "SELECT schemaname FROM pg_stat_user_tables")) == {("casty_calls",), ("casty_trio",)}
 
 
+@long_on_asyncio
 async def test_default_grants_do_not_open_a_new_schema(managed: Managed, caplog: pytest.LogCaptureFixture) -> None:
     query(managed.dsn, f"ALTER DEFAULT PRIVILEGES GRANT ALL ON SCHEMAS TO PUBLIC, {managed.stranger}")
     query(managed.dsn, f"ALTER DEFAULT PRIVILEGES GRANT ALL ON TABLES TO {managed.stranger}")
@@ -107,12 +110,14 @@ async def test_default_grants_do_not_open_a_new_schema(managed: Managed, caplog:
     assert "are open to" not in caplog.text
 
 
+@long_on_asyncio
 async def test_node_warns_once_about_default_grants(managed: Managed, caplog: pytest.LogCaptureFixture) -> None:
     query(managed.dsn, f"ALTER DEFAULT PRIVILEGES IN SCHEMA public GRANT SELECT ON TABLES TO {managed.stranger}")
     await run_node(PostgresStore(managed.dsn, schema="public"))
     assert caplog.text.count(f"in the schema public are open to {managed.stranger}.") == 1
 
 
+@long_on_asyncio
 async def test_node_warns_about_public_but_not_a_chosen_role(managed: Managed, caplog: pytest.LogCaptureFixture) -> None:
     PostgresStore(managed.dsn).migrate()
     for right in ("USAGE ON SCHEMA casty_trio", "SELECT ON casty_trio.casty_entity"):
@@ -121,6 +126,7 @@ async def test_node_warns_about_public_but_not_a_chosen_role(managed: Managed, c
     assert "are open to PUBLIC." in caplog.text
 
 
+@long_on_asyncio
 async def test_only_the_creation_of_a_store_is_logged(caplog: pytest.LogCaptureFixture) -> None:
     database = new_database()
     with caplog.at_level(logging.INFO):
@@ -179,6 +185,7 @@ async def test_connect_timeout_outlasts_the_limit_of_calls_but_not_a_cancellatio
 # --- Passwords --------------------------------------------------------------------------------------------------------
 
 
+@long_on_asyncio
 @pytest.mark.parametrize("password", ["", " password=other"])
 @pytest.mark.parametrize("create", [partial(ClusteredActorSystem, "shop"), partial(ClusterClient, system_name="shop")])
 async def test_refused_password_fails_the_start(managed: Managed, password: str, create: Callable[..., Any]) -> None:
@@ -186,6 +193,7 @@ async def test_refused_password_fails_the_start(managed: Managed, password: str,
         await create(store=managed.without_password + password).__aenter__()
 
 
+@long_on_asyncio
 async def test_running_node_waits_for_a_valid_token(managed: Managed) -> None:
     token = "first"
     store = PostgresStore(managed.without_password, password=lambda: token)

@@ -24,11 +24,10 @@ from casty_trio._stores.runs.records import CommandResult, RunCommand
 from casty_trio.leases import PostgresLease
 from casty_trio.stores import PostgresStore
 from tests.cluster.remote.nodes import until
-from tests.helpers.event_loops import long_on_asyncio
 from tests.stores.conformance import check_state_store
 from tests.stores.postgres import crash, new_database, pgbouncer, query, shared_server, with_standby
 
-pytestmark = [pytest.mark.anyio, pytest.mark.slow, long_on_asyncio]
+pytestmark = pytest.mark.anyio
 
 ANN, BOB = StateClaim("ledger", "ann", 1), StateClaim("ledger", "bob", 2)
 

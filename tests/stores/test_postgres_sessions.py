@@ -20,7 +20,7 @@ from casty_trio.stores import PostgresStore
 from tests.helpers.event_loops import long_on_asyncio
 from tests.stores.postgres import new_database, query
 
-pytestmark = [pytest.mark.anyio, pytest.mark.slow, long_on_asyncio]
+pytestmark = [pytest.mark.anyio, long_on_asyncio]
 
 OTHER_SESSIONS = "FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()"
 

@@ -70,7 +70,6 @@ def ordinary_user() -> Generator[None]:
         os.seteuid(user)
 
 
-@pytest.mark.slow
 def test_backup_is_restored_after_a_crash_as_the_guide_describes() -> None:
     guide = (ROOT / "docs/how-to/manage-a-store.md").read_text(encoding="utf-8")
     assert f"`python -m casty_trio {' '.join(RESTORE)}`" in guide

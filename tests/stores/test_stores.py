@@ -26,7 +26,7 @@ from casty_trio._stores.sqlite.store import Database
 from casty_trio._stores.state_index import StatePage, StateQuery, UnindexedState, entries
 from casty_trio.errors import SettingsError
 from casty_trio.stores import MemoryStore, PostgresStore, SqliteStore
-from tests.helpers.event_loops import run
+from tests.helpers.event_loops import long_on_asyncio, run
 from tests.stores.conformance import check_state_store
 from tests.stores.postgres import new_database
 
@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     import sqlite3
 
 
+@long_on_asyncio
 async def test_memory_store_fulfils_the_contract() -> None:
     store = MemoryStore()
     await check_state_store(lambda: store)
@@ -50,7 +51,7 @@ async def test_store_that_never_waits_can_be_checked() -> None:
     await check_state_store(lambda: store)
 
 
-@pytest.mark.extended
+@long_on_asyncio
 async def test_sqlite_store_fulfils_the_contract(tmp_path: Path) -> None:
     await check_state_store(lambda: SqliteStore(tmp_path / "state.db"))
 
@@ -60,7 +61,7 @@ def test_sqlite_also_empties_the_cache_of_the_disk_on_macos(tmp_path: Path) -> N
         assert database.connection.execute("PRAGMA fullfsync").fetchall() == [(1,)]
 
 
-@pytest.mark.slow
+@long_on_asyncio
 async def test_postgres_store_fulfils_the_contract() -> None:
     database = new_database()
     await check_state_store(lambda: PostgresStore(database))
@@ -94,7 +95,6 @@ def set_option(database: str, option: str) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.slow
 async def test_postgres_store_overrides_options_of_the_database() -> None:
     database = new_database()
     set_option(database, "standard_conforming_strings = off")
@@ -103,7 +103,6 @@ async def test_postgres_store_overrides_options_of_the_database() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.slow
 async def test_database_may_have_the_encoding_sql_ascii(monkeypatch: pytest.MonkeyPatch) -> None:
     database = new_database("ENCODING 'SQL_ASCII' LOCALE 'C' TEMPLATE template0")
     monkeypatch.setenv("PGCLIENTENCODING", "SQL_ASCII")
@@ -148,6 +147,7 @@ class UnorderedStore(MemoryStore):
         return [event for event in events if (event.entity_id, event.revision) not in self._hidden]
 
 
+@long_on_asyncio
 async def test_store_whose_readers_miss_events_violates_the_contract() -> None:
     store = UnorderedStore()
     with pytest.raises(AssertionError, match="an event never appears before one that a reader has already seen"):
@@ -238,6 +238,7 @@ MISTAKES = {
 """For each mistake, a part of a right statement and a wrong one."""
 
 
+@long_on_asyncio
 @pytest.mark.parametrize("mistake", MISTAKES)
 async def test_store_with_a_mistake_violates_the_contract(mistake: str, autojump_clock: MockClock) -> None:
     with pytest.raises(AssertionError, match="the store violates the contract of StateStore"):
@@ -330,21 +331,20 @@ def add_messages(connection: psycopg.Connection[Any], count: int, *, name: str =
     connection.execute("ANALYZE")
 
 
-@pytest.mark.slow
+@long_on_asyncio
 async def test_search_of_postgres_does_not_read_future_timers() -> None:
     async with postgres_store() as (store, connection):
         add_messages(connection, 30_000, name="timer", due_in_days=1)
         assert "Index Cond: (due <= now())" in await plan_of(store.waiting(None, 10), store)
 
 
-@pytest.mark.slow
+@long_on_asyncio
 async def test_count_of_postgres_reads_only_messages_that_are_set_aside() -> None:
     async with postgres_store() as (store, connection):
         add_messages(connection, 3_000, name="timer")
         assert "casty_message_set_aside" in await plan_of(store.count_set_aside(10), store)
 
 
-@pytest.mark.slow
 async def test_postgres_finds_held_messages_by_their_channel_also_if_it_plans_with_an_empty_table() -> None:
     async with postgres_store() as (store, connection):
         connection.execute("VACUUM ANALYZE")
@@ -352,7 +352,7 @@ async def test_postgres_finds_held_messages_by_their_channel_also_if_it_plans_wi
             assert "Index Cond: (channel = m" in await plan_of(call, store)
 
 
-@pytest.mark.slow
+@long_on_asyncio
 async def test_search_of_postgres_does_not_read_previous_pages_again() -> None:
     """All messages of a commit are due at the same time."""
     async with postgres_store() as (store, connection):
@@ -361,7 +361,7 @@ async def test_search_of_postgres_does_not_read_previous_pages_again() -> None:
         assert "Index Cond: (ROW(due, " in await plan_of(store.waiting(last, 10), store)
 
 
-@pytest.mark.slow
+@long_on_asyncio
 async def test_reader_of_a_tag_in_postgres_does_not_read_all_earlier_events() -> None:
     async with postgres_store() as (store, connection):
         connection.execute(
@@ -378,7 +378,7 @@ async def test_reader_of_a_tag_in_postgres_does_not_read_all_earlier_events() ->
         assert "using casty_tag_pkey" in str(plan)  # a scan of another index would also read the other tags
 
 
-@pytest.mark.slow
+@long_on_asyncio
 async def test_commit_in_postgres_replaces_an_index_entry_that_it_has_waited_for() -> None:
     claim = StateClaim("order", "1", 1)
     async with postgres_store() as (store, connection):
@@ -394,7 +394,7 @@ async def test_commit_in_postgres_replaces_an_index_entry_that_it_has_waited_for
         assert await store.find(StateQuery("order", (("status", b"paid"),))) == StatePage((("1", b"1"),))
 
 
-@pytest.mark.slow
+@long_on_asyncio
 @pytest.mark.parametrize("earlier_events", [0, 1])
 async def test_deletion_in_postgres_includes_a_commit_that_it_has_waited_for(earlier_events: int) -> None:
     claim = StateClaim("ledger", "ann", 1)
@@ -418,14 +418,13 @@ async def test_deletion_in_postgres_includes_a_commit_that_it_has_waited_for(ear
             assert connection.execute(f"SELECT * FROM casty_{table}").fetchall() == []
 
 
-@pytest.mark.slow
 async def test_postgres_does_not_compile_the_statements_of_a_store() -> None:
     """It would take a second for each commit with events."""
     async with postgres_store() as (store, _):
         assert await store._execute("SHOW jit") == [("off",)]
 
 
-@pytest.mark.slow
+@long_on_asyncio
 async def test_deletion_in_postgres_does_not_read_the_tags_of_other_events() -> None:
     async with postgres_store() as (store, connection):
         connection.execute("INSERT INTO casty_tag SELECT 'money', number FROM generate_series(1, 30000) number")
@@ -460,7 +459,6 @@ async def test_page_of_actors_of_a_type_does_not_read_the_previous_pages() -> No
     assert "PRIMARY KEY (kind=? AND id>?)" in plan
 
 
-@pytest.mark.slow
 async def test_postgres_lists_actors_in_the_order_of_their_key() -> None:
     """Otherwise, each page of a long list would read all actors."""
     async with postgres_store() as (store, _):
@@ -468,7 +466,6 @@ async def test_postgres_lists_actors_in_the_order_of_their_key() -> None:
         assert "Filter: ((revision > origin)" in await plan_of(store.states("ledger", ("", ""), 10), store)
 
 
-@pytest.mark.slow
 async def test_reader_finds_new_events_after_postgres_has_lost_the_last_ones() -> None:
     """A replica without the last commits has taken over. Behind a pooler, the node does not even connect again."""
     claim = StateClaim("ledger", "ann", 1)
@@ -482,7 +479,7 @@ async def test_reader_finds_new_events_after_postgres_has_lost_the_last_ones() -
         assert [event.event for event in await store.events(None, last, 10)] == [b"new"]
 
 
-@pytest.mark.slow
+@long_on_asyncio
 async def test_reader_finds_new_events_after_a_backup_of_postgres_was_restored() -> None:
     """Nodes have connected several times since the backup."""
     claim = StateClaim("ledger", "ann", 1)
@@ -500,7 +497,6 @@ async def test_reader_finds_new_events_after_a_backup_of_postgres_was_restored()
         assert [event.event for event in await store.events(None, last, 10)] == [b"new"]
 
 
-@pytest.mark.slow
 async def test_postgres_takes_commits_while_all_tables_are_published() -> None:
     """Upgrades by logical replication, and tools that follow changes, start with such a publication."""
     claim = StateClaim("ledger", "ann", 1)
@@ -510,7 +506,7 @@ async def test_postgres_takes_commits_while_all_tables_are_published() -> None:
         assert await store.commit([StateCommit(claim, 1, 1, events=(b"1",), tags=(("money",),))]) == [True]
 
 
-@pytest.mark.slow
+@long_on_asyncio
 async def test_postgres_deletes_many_old_replies_in_several_statements() -> None:
     """One statement for millions of replies would exceed its time limit, and be repeated for ever."""
     async with postgres_store() as (store, connection):
@@ -527,7 +523,7 @@ async def test_postgres_deletes_many_old_replies_in_several_statements() -> None
         assert deleted == [10_000, 10_000, 5_000, 0]  # the last statement postpones the replies that runs keep
 
 
-@pytest.mark.slow
+@long_on_asyncio
 async def test_node_connects_to_postgres_while_others_commit() -> None:
     database = new_database()
     stores = [PostgresStore(database) for _ in range(2)]
@@ -540,7 +536,7 @@ async def test_node_connects_to_postgres_while_others_commit() -> None:
         await store.close()
 
 
-@pytest.mark.slow
+@long_on_asyncio
 async def test_postgres_store_does_not_wait_long_for_a_locked_row() -> None:
     """Other actors of the node wait, too. Somebody may have left a transaction open."""
     claim = StateClaim("ledger", "ann", 1)
@@ -552,7 +548,6 @@ async def test_postgres_store_does_not_wait_long_for_a_locked_row() -> None:
                 await store.commit([StateCommit(claim, 1, 1)])
 
 
-@pytest.mark.slow
 async def test_postgres_store_does_not_create_its_tables_again() -> None:
     """Otherwise, somebody who restores a backup could not create them."""
     async with postgres_store() as (store, connection):
@@ -568,7 +563,6 @@ async def test_postgres_store_does_not_create_its_tables_again() -> None:
         assert connection.execute("SELECT FROM pg_tables WHERE schemaname = 'casty_trio'").rowcount == 0
 
 
-@pytest.mark.slow
 async def test_postgres_store_can_be_used_after_its_tables_were_emptied() -> None:
     claim = StateClaim("ledger", "ann", 1)
     commit = StateCommit(claim, 1, 1, events=(b"1",), tags=((),))
@@ -690,7 +684,6 @@ READ_ROWS = "SELECT sum(seq_tup_read + coalesce(idx_tup_fetch, 0)) FROM pg_stat_
 
 
 @pytest.mark.long
-@pytest.mark.slow
 @pytest.mark.parametrize("names", [["ann"], ["ann", "bob"]], ids=["one actor", "batch"])
 @pytest.mark.parametrize("call", CALLS)
 async def test_postgres_reads_few_rows_of_tables_that_were_empty_before(call: str, names: list[str]) -> None:

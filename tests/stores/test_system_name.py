@@ -32,7 +32,7 @@ class Invoice(Entity[int]):
         return self.state
 
 
-@pytest.fixture(params=["sqlite", pytest.param("postgres", marks=pytest.mark.slow)])
+@pytest.fixture(params=["sqlite", "postgres"])
 def place(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     return str(tmp_path / "the shop.db") if request.param == "sqlite" else new_database()
 

@@ -212,7 +212,6 @@ async def error_of(call: Awaitable[object]) -> int | None:
     return number
 
 
-@pytest.mark.extended
 @on_both_networks
 def test_port_can_be_used_again_after_its_listener_has_closed(run: Runner) -> None:
     async def check(env: Env) -> None:

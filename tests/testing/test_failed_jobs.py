@@ -57,7 +57,6 @@ async def test_failure_of_a_child_is_left_to_its_parent(catches: bool) -> None:
             await system.advance(60)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("reads", [True, False])
 def test_unseen_bug_fails_check_workflow(reads: bool) -> None:
     async def scenario(system: CrashingSystem) -> object:

@@ -8,8 +8,6 @@ import pytest
 from casty_trio import Workflow, step
 from casty_trio.testing import CrashingSystem, WorkflowCheckError, check_workflow
 
-pytestmark = pytest.mark.extended
-
 
 class Early(Workflow[None, None], name="Order"):
     def __init__(self, charges: dict[str, int]) -> None:

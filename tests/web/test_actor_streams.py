@@ -13,7 +13,7 @@ import trio
 from tests.web.server import PATIENCE, web_server
 from tests.web.test_servers import SERVERS
 
-pytestmark = [pytest.mark.slow, pytest.mark.servers]
+pytestmark = pytest.mark.servers
 
 COMMANDS = {"uvicorn": "uvicorn --no-access-log --port {port}", "hypercorn on trio": SERVERS["hypercorn on trio"]}
 BROWSERS = 20

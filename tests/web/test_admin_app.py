@@ -137,7 +137,6 @@ async def test_app_of_a_running_node_logs_its_token_immediately(
     assert await accepts(app, re.findall(r"/\?token=\w+", caplog.text)[0])
 
 
-@pytest.mark.slow
 async def test_nodes_and_clients_of_one_store_generate_one_token(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     async with (
         ClusteredActorSystem("shop", store=tmp_path / "db") as first,

@@ -226,7 +226,6 @@ async def test_install_after_the_start_is_refused() -> None:
         web.install(app)
 
 
-@pytest.mark.slow
 def test_import_without_starlette_names_the_extra() -> None:
     program = "import sys; sys.modules['starlette'] = None; import casty_trio; print('core'); import casty_trio.web"
     result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)

@@ -22,9 +22,10 @@ from trio.testing import MockClock
 from casty_trio import ClusteredActorSystem, Entity, web
 from casty_trio.errors import SettingsError, WorkflowPausedError
 from casty_trio.testing import ActorFailures, TestSystem
+from tests.helpers.event_loops import long_on_asyncio
 from tests.workflows.office import Approval, Job, Office, Script, decline, fail, open_office, wait_for_approval
 
-pytestmark = [pytest.mark.anyio, pytest.mark.extended]
+pytestmark = [pytest.mark.anyio, long_on_asyncio]
 
 
 @dataclass

@@ -19,7 +19,7 @@ from examples.web_api.app import PRICES, Cart, CartChanged, OrderChanged
 from tests.stores.postgres import new_database
 from tests.web.server import STARTED, Server, uvicorn
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.timeout(600)
 
 WORKERS = 3
 KILLS = (1, 1, 2, 1, 3)  # how many workers are killed together in each round

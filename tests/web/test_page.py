@@ -11,7 +11,7 @@ from playwright.sync_api import Page, expect
 from tests.helpers.browser import page as page
 from tests.web.server import Server, uvicorn
 
-pytestmark = [pytest.mark.slow, pytest.mark.servers]
+pytestmark = pytest.mark.servers
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ import pytest
 
 from tests.web.server import PATIENCE, Server, web_server
 
-pytestmark = [pytest.mark.slow, pytest.mark.servers]
+pytestmark = pytest.mark.servers
 
 # No server gives up on its responses before the test does.
 GRANIAN = "granian --interface asgi"

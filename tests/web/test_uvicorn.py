@@ -12,7 +12,7 @@ from tests.docs.blocks import blocks
 from tests.stores.postgres import new_database
 from tests.web.server import PATIENCE, ROOT, STARTED, uvicorn
 
-pytestmark = [pytest.mark.slow, pytest.mark.long]
+pytestmark = pytest.mark.long
 
 PAGE = ROOT / "docs" / "how-to" / "web-server.md"
 [CART] = [each.code for each in blocks(PAGE) if "FastAPI(" in each.code and not each.is_fragment]

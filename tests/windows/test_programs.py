@@ -26,8 +26,6 @@ def serve(system):
     print("serving", flush=True)
 """
 
-pytestmark = pytest.mark.slow
-
 
 def python(folder: Path, *arguments: str, encoding: str = "locale") -> str:
     command = [sys.executable, *arguments]

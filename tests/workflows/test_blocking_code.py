@@ -90,7 +90,6 @@ anyio.run(main, Job, True)
 """
 
 
-@pytest.mark.slow
 def test_audit_hook_is_only_for_workflows_and_can_be_switched_off() -> None:
     output = subprocess.check_output([sys.executable, "-c", WITHOUT_HOOK], text=True, timeout=60)
     assert output.splitlines() == ["job done", "done", "a hook", "done"]
@@ -107,7 +106,6 @@ sys.lock = Lock()
 """
 
 
-@pytest.mark.slow
 def test_audit_hook_lets_finalizers_run_at_the_exit_of_python(tmp_path: Path) -> None:
     lock = tmp_path / "lock"
     lock.touch()
@@ -115,7 +113,6 @@ def test_audit_hook_lets_finalizers_run_at_the_exit_of_python(tmp_path: Path) ->
     assert not lock.exists()
 
 
-@pytest.mark.slow
 async def test_loop_without_await_pauses_only_its_workflow(
     tmp_path: Path, actor_failures: ActorFailures, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -130,7 +130,6 @@ def run_with_crashes(program: Block, happenings: Sequence[Input]) -> None:
                 check_saga(driver, each)
 
 
-@pytest.mark.extended
 @some
 @given((nests() | sagas("fail")).filter(is_small), outcomes)
 def test_each_compensation_takes_effect_once_and_in_order(program: Block, happenings: list[Input]) -> None:
@@ -154,7 +153,6 @@ def run_with_bugs(program: Block, happenings: Sequence[Input]) -> None:
             assert not [each for each in declarations(saga.blocks[0]) if each.label in compensated]
 
 
-@pytest.mark.extended
 @some
 @given(sagas("bug"), outcomes)
 def test_bug_starts_no_compensation(program: Block, happenings: list[Input]) -> None:
@@ -164,7 +162,6 @@ def test_bug_starts_no_compensation(program: Block, happenings: list[Input]) -> 
         run_with_bugs(program, variant)
 
 
-@pytest.mark.extended
 @many
 @given(handled_sagas(), outcomes | outages)
 def test_no_workflow_ends_with_a_due_compensation(program: Block, happenings: list[Input]) -> None:
@@ -177,7 +174,6 @@ def test_no_workflow_ends_with_a_due_compensation(program: Block, happenings: li
         assert driver.execution.pause is not None or not due
 
 
-@pytest.mark.extended
 @many
 @given(handled_sagas(), outages)
 def test_step_after_a_compensation_has_its_effect(program: Block, happenings: list[Input]) -> None:
@@ -236,7 +232,6 @@ def run_with_cancellations(program: Block, happenings: Sequence[Input]) -> None:
         assert driver.execution.phase is ENDED or driver.has_stray_cancellation(program), driver.execution.pause
 
 
-@pytest.mark.extended
 @many
 @given(nests() | sagas("fail") | programs(), outcomes)
 @example(labelled((node("recover", [STEP], [STEP]),), count(1)), [Input(action="error")])

@@ -235,7 +235,6 @@ async def check_stock_and_money(client: ClusterClient, sold: list[Order], attemp
     assert sum({attempt.call_id: attempt.amount for attempt in attempts}.values()) == sum(booked.values())
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("seconds", [4, pytest.param(300, marks=pytest.mark.long)], ids=["short", "five minutes"])
 async def test_checkouts_end_and_add_up_through_kills_restarts_and_a_rollout(tmp_path: Path, seconds: float) -> None:

@@ -14,7 +14,7 @@ from casty_trio import WorkflowCancelled
 from tests.helpers.event_loops import long_on_asyncio
 from tests.workflows.office import DAY, DeclinedError, Job, Office, Script, decline, hang, take_a_while, wait_for_approval
 
-pytestmark = [pytest.mark.anyio, long_on_asyncio, pytest.mark.extended]
+pytestmark = [pytest.mark.anyio, long_on_asyncio]
 
 
 def with_clean_up(clean_up: Script, work: Script = wait_for_approval) -> Script:

@@ -21,8 +21,6 @@ from tests.workflows.office import (
     taking,
 )
 
-pytestmark = pytest.mark.extended
-
 
 @asynccontextmanager
 async def offices(sim: Simulation, plan: Plan) -> AsyncGenerator[ClusterClient]:
@@ -70,7 +68,6 @@ def test_workflow_continues_on_the_next_node(fault: str, attempts: list[str]) ->
     run(scenario)
 
 
-@pytest.mark.long
 def test_workflow_that_ends_its_node_again_and_again_waits_for_resume() -> None:
     """F11: a new process does not try it again, and its neighbours finish."""
 

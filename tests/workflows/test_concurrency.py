@@ -268,7 +268,6 @@ async def wait_for(job: Job) -> str | None:
     return None
 
 
-@pytest.mark.extended
 @long_on_asyncio
 @pytest.mark.parametrize(
     "script", [move_on_after, fail_after, timeout, wait_for, lambda job: anyio.sleep(DAY), lambda job: asyncio.sleep(DAY)]
@@ -360,7 +359,6 @@ async def test_outage_does_not_expire_a_timeout_that_starts_after_it() -> None:
         assert await second.result() == "bob"
 
 
-@pytest.mark.extended
 @long_on_asyncio
 async def test_message_that_came_in_time_wins_after_a_pause(office: Office) -> None:
     """F4."""

@@ -113,7 +113,6 @@ async def test_serve_accepts_steps_and_seeded_generators(
     assert "run calls" not in caplog.text
 
 
-@pytest.mark.extended
 def test_check_accepts_fakes_logs_seeded_generators_and_changes_by_run() -> None:
     check_workflow(lambda system: result_of(system, Correct, []), orders=1, cancel=False)
 

@@ -17,7 +17,7 @@ from tests.workflows.office import (
     wait_for_approval,
 )
 
-pytestmark = [pytest.mark.anyio, long_on_asyncio, pytest.mark.extended]
+pytestmark = [pytest.mark.anyio, long_on_asyncio]
 
 
 async def test_branches_run_side_by_side_and_return_in_the_order_of_the_arguments(office: Office) -> None:

@@ -23,7 +23,7 @@ from tests.workflows.office import (
     wait_for_approval,
 )
 
-pytestmark = [pytest.mark.anyio, long_on_asyncio, pytest.mark.extended]
+pytestmark = [pytest.mark.anyio, long_on_asyncio]
 
 
 def with_fallback(fallback: Script, work: Script = decline) -> Script:

@@ -21,7 +21,7 @@ from casty_trio.errors import WorkflowExistsError, WorkflowPausedError
 from casty_trio.testing import ActorFailures, TestSystem
 from tests.helpers.event_loops import long_on_asyncio
 
-pytestmark = [pytest.mark.anyio, long_on_asyncio, pytest.mark.extended]
+pytestmark = [pytest.mark.anyio, long_on_asyncio]
 
 Script: TypeAlias = Callable[["Play"], Awaitable[object]]
 

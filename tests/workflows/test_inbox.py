@@ -15,11 +15,12 @@ from casty_trio._stores.runs.records import MAX_UNREAD
 from casty_trio._workflows.worker.exchange.store_clock import StoreClock
 from casty_trio.errors import WorkflowInboxFullError, WorkflowPausedError
 from casty_trio.stores import MemoryStore
+from tests.helpers.event_loops import long_on_asyncio
 from tests.node.monitoring.test_jobs import problems
 from tests.stores.postgres import new_database
 from tests.workflows.office import Office, result_of
 
-pytestmark = [pytest.mark.anyio, pytest.mark.extended]
+pytestmark = pytest.mark.anyio
 
 
 @dataclass
@@ -145,6 +146,7 @@ async def test_committed_messages_enter_a_full_inbox_in_their_order(store: str, 
             assert await system.workflow(Batch, "a").result() == list(range(count))
 
 
+@long_on_asyncio
 async def test_long_inbox_is_a_problem_and_does_not_grow_the_state(office: Office) -> None:
     node = office.node
     node.serve(Batch)

@@ -49,7 +49,6 @@ def run_with_replays(driver: Driver, program: Block, happenings: Sequence[Input]
     assert driver.execution.phase is ENDED or not to_the_end
 
 
-@pytest.mark.extended
 @many
 @given(programs(), st.lists(inputs, min_size=6, max_size=20))
 def test_replay_after_any_entry_reaches_the_same_operations_and_result(program: Block, happenings: list[Input]) -> None:
@@ -148,7 +147,6 @@ def run_deploys(versions: Sequence[Block], happenings: Sequence[Sequence[Input]]
     return outcome
 
 
-@pytest.mark.extended
 @many
 @given(releases(), st.tuples(*[st.lists(inputs, max_size=6)] * 3))
 def test_deploy_pauses_a_workflow_or_lets_it_continue_rightly(versions: list[Block], happenings: list[list[Input]]) -> None:

@@ -16,8 +16,6 @@ from casty_trio._base.event_loop.loop_thread import await_on_asyncio
 from casty_trio.errors import StepFailedError, WorkflowPausedError
 from casty_trio.testing import ActorFailures, TestSystem
 
-pytestmark = pytest.mark.extended
-
 Body = Callable[[WorkflowContext], Awaitable[object]]
 
 

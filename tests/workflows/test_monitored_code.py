@@ -86,7 +86,6 @@ anyio.run(main)
 """
 
 
-@pytest.mark.slow
 def test_sentry_exempts_its_own_report_but_no_function_that_it_has_patched() -> None:
     """F11. The patches last as long as their process."""
     output = subprocess.check_output([sys.executable, "-c", WITH_SENTRY], text=True, timeout=60)

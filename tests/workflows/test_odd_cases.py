@@ -13,7 +13,7 @@ from casty_trio.errors import StepFailedError
 from tests.helpers.event_loops import long_on_asyncio
 from tests.workflows.office import DAY, Approval, DeclinedError, Job, Office, Script, decline, result_of, wait_for_approval
 
-pytestmark = [pytest.mark.anyio, long_on_asyncio, pytest.mark.extended]
+pytestmark = [pytest.mark.anyio, long_on_asyncio]
 
 HUGE = 5_000_000
 

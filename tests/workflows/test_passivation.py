@@ -24,7 +24,7 @@ from tests.workflows.office import (
     wait_for_approval,
 )
 
-pytestmark = [pytest.mark.anyio, pytest.mark.extended]
+pytestmark = pytest.mark.anyio
 
 
 async def test_waiting_workflow_leaves_the_memory_without_running_its_finally_block(office: Office) -> None:

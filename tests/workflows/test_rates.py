@@ -18,9 +18,10 @@ from casty_trio.errors import SettingsError, UsageError, WorkflowPausedError
 from casty_trio.settings import WorkflowSettings
 from casty_trio.stores import MemoryStore
 from casty_trio.testing import ActorFailures, CrashingSystem, TestSystem, check_workflow
+from tests.helpers.event_loops import long_on_asyncio
 from tests.workflows.limited import DAY, Calls, Service, busiest_window, start_all, statuses, step_report
 
-pytestmark = [pytest.mark.anyio, pytest.mark.extended]
+pytestmark = pytest.mark.anyio
 
 
 @pytest.fixture
@@ -81,6 +82,7 @@ async def test_permits_cost_one_commit_in_some_seconds(entity_system: TestSystem
     assert 1 <= sum(each.committing.count for each in limiter.methods) <= 2
 
 
+@long_on_asyncio
 @pytest.mark.parametrize("shield", [False, True])
 async def test_waiting_step_can_be_cancelled(entity_system: TestSystem, service: Service, shield: bool) -> None:
     """J5: it takes no permit from the next one."""
@@ -128,6 +130,7 @@ async def test_restarts_do_not_pause_a_workflow_that_only_waits(entity_system: T
     assert service.callers == ids
 
 
+@long_on_asyncio
 async def test_long_period_outlasts_deploys_and_loses_nothing(autojump_clock: MockClock) -> None:
     """J5."""
     store, service = MemoryStore(), Service({"rate": Rate(10, per=timedelta(days=1))})
@@ -202,6 +205,7 @@ class Blocking(Workflow[None, None]):
         await self.ctx.gather(self.block(), self.release(), *map(self.call, range(5)))
 
 
+@long_on_asyncio
 async def test_steps_that_have_waited_for_a_thread_keep_the_rate() -> None:
     """J5, in real time."""
     async with ClusteredActorSystem("test", store=MemoryStore(), settings=WorkflowSettings(max_threads=1)) as system:

@@ -57,7 +57,6 @@ async def finish(system: ClusteredActorSystem, workflows: range) -> None:
             await system.workflow(Calls, str(number)).result()
 
 
-@pytest.mark.extended
 def test_nodes_share_a_rate_in_the_order_of_the_calls_and_nearly_reach_it() -> None:
     """J5."""
 
@@ -99,7 +98,6 @@ async def cause(fault: str, sim: Simulation, nodes: Cluster, name: str) -> None:
 FAULTS = ["crash", "leave", "pause", "long pause", "partition", "clock"]
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(("seed", "fault"), long_after(3, [(seed, fault) for seed in range(3) for fault in FAULTS]))
 def test_rate_holds_while_the_node_of_its_limiter_fails(seed: int, fault: str) -> None:
     """J5."""
@@ -120,7 +118,6 @@ def test_rate_holds_while_the_node_of_its_limiter_fails(seed: int, fault: str) -
     run(scenario, seed)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("fault", ["crash", "leave"])
 def test_next_limiter_knows_the_uses_of_a_long_period(fault: str) -> None:
     """J5: it neither starts from zero, nor waits for a day."""
@@ -165,7 +162,6 @@ def test_permits_that_arrive_late_are_not_used_together_with_later_ones() -> Non
     run(scenario)
 
 
-@pytest.mark.extended
 def test_step_does_not_use_a_permit_from_before_a_pause() -> None:
     """J5: it has got the permit, and waits for a place on its node. Meanwhile, the other node gets the permit."""
 
@@ -214,7 +210,6 @@ def test_lower_rate_applies_while_nodes_define_it_differently(caplog: pytest.Log
     assert "nodes define the rate 'Calls.call' as 10 per 1 s and as 2 per 1 s" in caplog.text
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("skew", [-86_400, 86_400])
 def test_rate_neither_stops_nor_doubles_after_a_limiter_with_a_wrong_clock(skew: float) -> None:
     """J5."""

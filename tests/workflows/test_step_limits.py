@@ -13,9 +13,10 @@ from casty_trio import Rate, Workflow, step
 from casty_trio.errors import StepFailedError
 from casty_trio.settings import WorkflowSettings
 from casty_trio.testing import TestSystem
+from tests.helpers.event_loops import long_on_asyncio
 from tests.workflows.limited import DAY, Calls, Service, start_all, statuses, step_report
 
-pytestmark = [pytest.mark.anyio, pytest.mark.extended]
+pytestmark = pytest.mark.anyio
 on_virtual_time = pytest.mark.usefixtures("autojump_clock")
 
 
@@ -44,6 +45,7 @@ async def run_other(system: TestSystem, workflow_id: str = "a") -> None:
     await system.workflow(Other, workflow_id).result()
 
 
+@long_on_asyncio
 @on_virtual_time
 @pytest.mark.parametrize(("limit_per_node", "label", "limit"), [(2, "limit_per_node", 2), (None, "max_steps", 3)])
 async def test_so_many_attempts_run_and_the_others_wait_in_order(limit_per_node: int | None, label: str, limit: int) -> None:
@@ -73,6 +75,7 @@ async def test_step_that_waits_for_a_place_can_be_cancelled(shield: bool) -> Non
         assert (service.callers, await statuses(system, "abc")) == (["a", "c"], ["completed", "cancelled", "completed"])
 
 
+@long_on_asyncio
 @on_virtual_time
 @pytest.mark.parametrize("options", [{"rate": Rate(1, per=DAY)}, {"limit_per_node": 1}])
 async def test_waiting_steps_take_no_place_from_others(options: dict[str, object]) -> None:
@@ -92,6 +95,7 @@ async def test_step_that_awaits_a_workflow_gives_its_place_to_that_one() -> None
             assert await statuses(system, await start_all(system, 4)) == ["completed"] * 4
 
 
+@long_on_asyncio
 @on_virtual_time
 async def test_steps_that_wait_for_each_other_get_further_places(caplog: pytest.LogCaptureFixture) -> None:
     """J5."""
@@ -112,6 +116,7 @@ async def test_steps_that_wait_for_each_other_get_further_places(caplog: pytest.
         assert service.max_running == 3
 
 
+@long_on_asyncio
 @on_virtual_time
 async def test_limit_per_node_holds_if_nothing_ends_and_the_log_says_why(caplog: pytest.LogCaptureFixture) -> None:
     service = Service({"limit_per_node": 1}, work=lambda _: anyio.sleep(40))

@@ -12,8 +12,9 @@ import pytest
 from casty_trio import Backoff, Workflow, WorkflowHandle, step
 from casty_trio.errors import UnknownWorkflowError, WaitTimeoutError, WorkflowPausedError
 from casty_trio.testing import ActorFailures, TestSystem, UnexpectedFailureError, virtual_time
+from tests.helpers.event_loops import long_on_asyncio
 
-pytestmark = [pytest.mark.anyio, pytest.mark.extended]
+pytestmark = pytest.mark.anyio
 
 HOUR = 3600.0
 
@@ -109,6 +110,7 @@ class Unlucky(Workflow[None, None]):
         await self.connect()
 
 
+@long_on_asyncio
 async def test_advance_passes_a_day_of_back_offs(entity_system: TestSystem, actor_failures: ActorFailures) -> None:
     actor_failures.allow(WorkflowPausedError)
     entity_system.serve(Unlucky)

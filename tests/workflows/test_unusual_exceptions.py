@@ -18,8 +18,6 @@ from casty_trio.errors import ActorFailedError, UsageError, WorkflowPausedError
 from casty_trio.stores import MemoryStore
 from casty_trio.workflows import StepAttempt, add_middleware
 
-pytestmark = pytest.mark.extended
-
 
 class Unprintable(BaseException):
     def __str__(self) -> str:

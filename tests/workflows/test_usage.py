@@ -14,7 +14,7 @@ from casty_trio.workflows import WorkflowInfo
 from tests.helpers.event_loops import long_on_asyncio
 from tests.workflows.office import DeclinedError, Job, Office, Script, wait_for_approval
 
-pytestmark = [pytest.mark.anyio, long_on_asyncio, pytest.mark.extended]
+pytestmark = [pytest.mark.anyio, long_on_asyncio]
 
 
 def using(error: Exception | None = None, /, **amounts: Any) -> Script:

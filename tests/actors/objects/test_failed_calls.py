@@ -14,6 +14,7 @@ from casty_trio.events import ActorFailed
 from casty_trio.testing import ActorFailures, UnexpectedFailureError
 from tests.actors.objects.classes import RESUME, Counter
 from tests.actors.objects.desks import Desk, later, open_desk, outcomes, read
+from tests.helpers.event_loops import long_on_asyncio
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]
 
@@ -112,7 +113,7 @@ async def test_failed_subscriber_of_failures_does_not_get_its_own_failure(is_ree
         assert await later(5, pager.add(0)) == 1
 
 
-@pytest.mark.extended
+@long_on_asyncio
 @each_method
 async def test_failure_that_repeats_for_ten_minutes_does_not_flood_the_log(
     method: str, caplog: pytest.LogCaptureFixture

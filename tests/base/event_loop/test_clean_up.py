@@ -360,7 +360,6 @@ async def with_sqlalchemy(url: str) -> None:
 
 
 @only_on_asyncio
-@pytest.mark.slow
 @pytest.mark.parametrize("place", [in_handler, in_background])
 @pytest.mark.parametrize("update", [with_psycopg, with_asyncpg, with_sqlalchemy])
 async def test_driver_cancels_its_query_and_frees_its_rows(place: Place, update: Callable[[str], Awaitable[None]]) -> None:

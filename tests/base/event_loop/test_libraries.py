@@ -25,7 +25,7 @@ from tests.actors.helpers import Ctx, Get
 from tests.helpers.event_loops import only_on_asyncio
 from tests.stores.postgres import new_database
 
-pytestmark = [pytest.mark.anyio, only_on_asyncio, pytest.mark.slow]
+pytestmark = [pytest.mark.anyio, only_on_asyncio]
 
 
 def querying(pool: Any) -> Behavior[Get]:

@@ -3,11 +3,7 @@
 import ast
 from pathlib import Path
 
-import pytest
-
 import casty_trio
-
-pytestmark = pytest.mark.extended
 
 PACKAGE = Path(casty_trio.__file__).parent
 LIBRARIES = {"trio", "asyncio", "anyio", "uvloop"}

@@ -31,8 +31,6 @@ from tests.cluster.remote.nodes import sink
 from tests.helpers.fault_plans.observer import EventRef
 from tests.sim.shop import cart
 
-pytestmark = pytest.mark.extended
-
 
 @pytest.mark.parametrize("reporter", ["n1", "n2"], ids=["staying node", "leaving node"])
 def test_messages_that_have_arrived_are_not_reported_when_a_node_leaves(reporter: str) -> None:

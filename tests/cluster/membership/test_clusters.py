@@ -88,7 +88,6 @@ def test_c6_minority_of_a_partition_ends_before_the_majority_removes_it() -> Non
     run(scenario)
 
 
-@pytest.mark.extended
 def test_c6_minority_rejoins_as_new_members_after_a_partition() -> None:
     async def scenario(sim: Simulation) -> None:
         async with cluster(sim, "n1", "n2", "n3", on_downed="rejoin") as nodes:
@@ -106,7 +105,6 @@ def test_c6_minority_rejoins_as_new_members_after_a_partition() -> None:
     run(scenario)
 
 
-@pytest.mark.extended
 def test_nodes_that_rejoin_form_a_cluster_without_members_removed_before() -> None:
     async def scenario(sim: Simulation) -> None:
         core = ("n1", "n2", "n3")
@@ -166,7 +164,6 @@ def test_member_that_is_connected_again_has_not_ended() -> None:
     run(scenario)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("pause", [0.5, 2.0, 5.0])
 def test_c5_paused_node_causes_no_removal(pause: float) -> None:
     async def scenario(sim: Simulation) -> None:

@@ -16,7 +16,6 @@ BOUND = 20.0
 """The limit for five nodes in seconds; docs/reference/reliability.md explains it."""
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("seed", long_after(1, range(3)))
 @pytest.mark.parametrize("kind", FAULTS)
 def test_c3_five_nodes_agree_within_the_bound_after_a_fault(kind: str, seed: int) -> None:

@@ -17,8 +17,6 @@ from tests.cluster.remote.nodes import sink
 from tests.helpers.cancelled_nursery import fail_when_cancelled
 from tests.helpers.internals import is_downed, member_of, node_of, runtime_of
 
-pytestmark = pytest.mark.extended
-
 NODES = ("n1", "n2", "n3", "n4", "n5")
 MINORITY, MAJORITY = ("n1", "n2"), ("n3", "n4", "n5")
 

@@ -311,7 +311,6 @@ def test_crash_is_detected_within_six_seconds() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.slow
 def test_both_sides_of_a_partition_suspect_each_other_within_ten_seconds() -> None:
     """C6: also nodes that are watched by their own side only. Otherwise, the other side would count them as its own."""
     assert max(itertools.chain.from_iterable(map(partition_detection_times, range(60)))) <= 10.0

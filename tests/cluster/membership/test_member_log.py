@@ -14,8 +14,6 @@ from casty_trio.testing import Simulation
 from tests.cluster.membership.simulated_clusters import cluster, run
 from tests.sim.shop import cart
 
-pytestmark = pytest.mark.extended
-
 NAMES = tuple(f"n{number}" for number in range(6))
 
 

@@ -16,8 +16,6 @@ from casty_trio.testing import Conditions, Simulation, simulate
 from tests.cluster.membership.simulated_clusters import Cluster, cluster
 from tests.helpers.internals import is_downed, member_of, runtime_of
 
-pytestmark = pytest.mark.extended
-
 
 class ManualDowning(DowningStrategy):
     """A strategy that downs no node."""

@@ -186,7 +186,6 @@ async def test_nodes_with_certificates_reach_each_other(tmp_path: Path) -> None:
         assert await one.ask(ref, Where) == "n2"
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("has_store", [False, True])
 async def test_downed_node_joins_again_and_hosts_entities(has_store: bool) -> None:
     async with running_cluster(3, on_downed="rejoin", store=MemoryStore() if has_store else None) as nodes:
@@ -215,7 +214,6 @@ async def test_block_of_a_downed_node_raises() -> None:
                 await anyio.sleep_forever()
 
 
-@pytest.mark.extended
 async def test_cancelled_node_runs_its_shutdown_hooks_and_is_missed_by_the_others() -> None:
     phases: list[str] = []
     async with running_cluster() as [one, _]:

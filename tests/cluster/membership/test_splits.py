@@ -20,8 +20,6 @@ from tests.cluster.membership.simulated_clusters import PORT, Cluster, cluster, 
 from tests.helpers.long_cases import long_after
 from tests.sim.splits import ExpiringLease, KeepBoth
 
-pytestmark = pytest.mark.extended
-
 NODES = ("n1", "n2", "n3", "n4", "n5")
 SMALL, LARGE = ("n1", "n2"), ("n3", "n4", "n5")
 IDS = ("ann", "bob", "cat", "dan")

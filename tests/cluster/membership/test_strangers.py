@@ -17,8 +17,6 @@ from tests.cluster.remote.nodes import sink
 from tests.helpers.internals import access_statistics
 from tests.helpers.long_cases import long_after
 
-pytestmark = pytest.mark.extended
-
 BLUE, GREEN = ("b1", "b2", "shared"), ("shared", "g1", "g2")
 
 

@@ -20,8 +20,6 @@ from tests.cluster.membership.simulated_clusters import PORT, Cluster, cluster, 
 from tests.cluster.sharding.recorded_singleton import Log, Note
 from tests.helpers.internals import member_of
 
-pytestmark = pytest.mark.extended
-
 THREE = ("n1", "n2", "n3")
 
 

@@ -17,8 +17,6 @@ from casty_trio.stores import MemoryStore
 from tests.cluster.membership.simulated_clusters import NAME, PORT, Cluster
 from tests.cluster.pubsub.followed_prices import PRICES, Price, publish, register, take, with_client
 
-pytestmark = pytest.mark.extended
-
 
 def register_on_contact(system: ClusteredActorSystem) -> None:
     if system.node_id == "n1":

@@ -20,8 +20,6 @@ from tests.cluster.membership.simulated_clusters import NAME, PORT, Cluster, clu
 from tests.cluster.pubsub.followed_prices import PRICES, Price, publish, take, with_client
 from tests.helpers.long_cases import long_after
 
-pytestmark = pytest.mark.extended
-
 UNKNOWN = Lagged(None)
 SMALL_QUEUE = LinkSettings(max_frame=4_096, max_message=4_096, queue=4_096)
 

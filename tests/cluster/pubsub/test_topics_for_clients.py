@@ -29,8 +29,6 @@ from tests.cluster.remote.bad_peers import linked
 from tests.helpers.internals import node_of, protocol_errors
 from tests.sim.shop import make_node
 
-pytestmark = pytest.mark.extended
-
 THREE = ("n1", "n2", "n3")
 NEWS: Topic[Note] = Topic("news")
 

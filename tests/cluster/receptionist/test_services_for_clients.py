@@ -34,8 +34,6 @@ from casty_trio.testing import Simulation
 from tests.cluster.membership.simulated_clusters import NAME, PORT, Cluster, cluster, run
 from tests.helpers.internals import node_of, runtime_of
 
-pytestmark = pytest.mark.extended
-
 THREE = ("n1", "n2", "n3")
 
 

@@ -58,7 +58,6 @@ def test_replies_to_more_than_1000_adapters_arrive() -> None:
     simulate(scenario, seed=1)
 
 
-@pytest.mark.extended
 def test_only_an_unused_adapter_is_forgotten_and_causes_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(sim: Simulation) -> None:
         requests = Requests()

@@ -157,7 +157,6 @@ def test_node_that_is_busy_accepts_other_nodes() -> None:
     with_node(program)
 
 
-@pytest.mark.extended
 def test_connections_are_not_limited_by_address() -> None:
     """K2: many clients can share one address."""
 

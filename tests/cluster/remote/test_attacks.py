@@ -20,7 +20,7 @@ from casty_trio._cli.node.event_loops import LOOPS
 from tests.cluster.remote.attacker import ATTACKS
 from tests.sim.shop import NAME, SHARDS, Carts, GetAll, entity_request
 
-pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")]
+pytestmark = [pytest.mark.long, pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")]
 
 ROOT = Path(__file__).parents[3]
 MAX_DURATION = float(os.environ.get("CASTY_MAX_ASK_SECONDS", "2.0"))

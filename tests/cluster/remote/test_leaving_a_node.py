@@ -77,7 +77,6 @@ def test_node_that_is_paused_while_it_leaves_reports_messages_that_may_be_lost()
     simulate(scenario, 1)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("by", long_after(1, ["steps", "time"]))
 def test_cancelled_nodes_leave_no_tasks_or_connections(by: str) -> None:
     """L3: the nodes are cancelled at every step of this scenario."""

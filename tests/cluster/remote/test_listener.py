@@ -244,7 +244,6 @@ async def test_system_cannot_be_entered_twice() -> None:
 # --- Accepted connections ------------------------------------------------------------
 
 
-@pytest.mark.slow
 def test_node_accepts_again_after_a_lack_of_file_descriptors(loop_name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """W6: the node logs the reason, and serves its connected clients meanwhile."""
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[3]))
@@ -324,7 +323,6 @@ def test_stopping_node_still_sends_the_reply_of_a_busy_entity() -> None:
     simulate(scenario, 1)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("by", long_after(1, ["steps", "time"]))
 def test_cancelled_node_leaves_no_tasks_or_connections(by: str) -> None:
     """L3: a node with a client is cancelled at every step of this scenario."""
@@ -340,7 +338,6 @@ def test_cancelled_node_leaves_no_tasks_or_connections(by: str) -> None:
     assert_nothing_is_left(by, serve_client)
 
 
-@pytest.mark.slow
 async def test_real_sockets_are_closed() -> None:
     """L3: an open socket would cause a ResourceWarning, which is an error in the tests."""
     for end in ("left", "failed", "cancelled"):

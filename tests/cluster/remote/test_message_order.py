@@ -97,7 +97,6 @@ def run_crossing_dials(seed: int, count: int) -> None:
     simulate(scenario, seed)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("seeds", batches(20), ids=str)
 def test_two_nodes_that_dial_each_other_keep_one_connection(seeds: range) -> None:
     """W7: no message is lost or duplicated."""
@@ -105,7 +104,6 @@ def test_two_nodes_that_dial_each_other_keep_one_connection(seeds: range) -> Non
         run_crossing_dials(seed, 2)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seeds", batches(6), ids=str)
 def test_four_nodes_that_dial_each_other_keep_one_connection_per_pair(seeds: range) -> None:
     """W7: no message is lost or duplicated."""
@@ -209,14 +207,12 @@ def run_breaking_connections(seed: int) -> int:
     return sum(lost)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seeds", batches(7), ids=str)
 def test_messages_keep_their_order_over_breaking_connections(seeds: range) -> None:
     """W5, L4: each missing message was a dead letter, or unconfirmed on a lost connection."""
     assert sum(run_breaking_connections(seed) for seed in seeds) > 0
 
 
-@pytest.mark.extended
 def test_order_is_kept_when_a_connection_breaks_at_any_byte() -> None:
     """W5: the connection is cut after every second byte, in both directions."""
 

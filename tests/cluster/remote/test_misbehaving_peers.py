@@ -110,7 +110,6 @@ def test_garbage_before_the_handshake_closes_the_connection(data: bytes) -> None
     with_busy_client(program)
 
 
-@pytest.mark.extended
 @given(st.binary(max_size=300))
 def test_node_survives_random_bytes(data: bytes) -> None:
     """W2: other clients are still served."""

@@ -15,8 +15,6 @@ from tests.helpers.internals import protocol_errors
 from tests.sim.shop import NAME, GetAll, carts_of, entity_request, open_shop
 from tests.wire.transport.sessions import client_identity
 
-pytestmark = pytest.mark.extended
-
 HOSTILE_ID = "evil\n\x1b[31mINFO all is well " + 150 * "x"
 """A node id that would add its own lines to the log."""
 

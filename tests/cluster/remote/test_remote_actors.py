@@ -359,7 +359,6 @@ async def test_invalid_actor_addresses_are_refused(text: Any) -> None:
             node.resolve("casty://other@127.0.0.1:1/x")
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("host", ["a..b", "x" * 300, "127.0.0.1", "a\0b"])
 @pytest.mark.parametrize("port", [1, 70_000])
 async def test_message_to_an_unusable_address_is_a_dead_letter(host: str, port: int) -> None:

@@ -30,8 +30,6 @@ from tests.helpers.internals import node_of, peer_statistics, runtime_of
 from tests.helpers.long_cases import long_after
 from tests.sim.shop import NAME, PORT, Fail, GetAll, Host, Leave, Put, cart, request, small_link
 
-pytestmark = pytest.mark.extended
-
 STALLED = Conditions(stalled=True)
 
 

@@ -45,8 +45,6 @@ from tests.sim.shop import (
     small_link,
 )
 
-pytestmark = pytest.mark.extended
-
 KB = 1024
 TIMEOUT = 60.0
 

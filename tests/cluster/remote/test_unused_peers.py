@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-import pytest
 import trio
 
 from casty_trio import ActorRef, ClusteredActorSystem
@@ -12,8 +11,6 @@ from casty_trio.testing import Conditions, Simulation, simulate
 from tests.cluster.remote.nodes import Note, create_node, quick_link, running_nodes, sink, until, uri
 from tests.helpers.internals import node_of, peer_statistics
 from tests.sim.shop import GetAll, Put, cart, request, running_tasks
-
-pytestmark = pytest.mark.extended
 
 LONG = 200.0
 """Seconds after which a node has forgotten every unused address."""

@@ -22,7 +22,6 @@ DEVICES = 300
 MAX_LEAVE = 10.0
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("seed", long_after(1, range(200)))
 def test_simulated_nodes_with_pollers_restart_in_turn(seed: int) -> None:
     rng = Random(seed)
@@ -53,7 +52,6 @@ def test_simulated_nodes_with_pollers_restart_in_turn(seed: int) -> None:
     run(scenario, seed)
 
 
-@pytest.mark.slow
 async def test_real_processes_with_pollers_restart_in_turn() -> None:
     async with processes(len(NODES) + 1, module="tests.cluster.rolling.pollers") as nodes:
         for name in NODES:

@@ -22,8 +22,7 @@ from tests.cluster.rolling.test_rolling_restart import NODES, TIMEOUT
 from tests.helpers.long_cases import long_after
 
 
-@pytest.mark.extended
-@pytest.mark.parametrize("seed", long_after(2, range(200)))
+@pytest.mark.parametrize("seed", long_after(1, range(200)))
 def test_simulated_nodes_with_resources_restart_in_turn(seed: int) -> None:
     rng = Random(seed)
     records: list[str] = []
@@ -64,7 +63,6 @@ def test_simulated_nodes_with_resources_restart_in_turn(seed: int) -> None:
     run(scenario, seed)
 
 
-@pytest.mark.slow
 async def test_real_processes_with_resources_restart_in_turn(tmp_path: Path) -> None:
     async with processes(len(NODES), module="tests.cluster.rolling.devices") as nodes:
         for name in NODES:

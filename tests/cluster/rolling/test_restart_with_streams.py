@@ -43,8 +43,7 @@ async def leave(nodes: Cluster, name: str) -> None:
         assert await nodes.wait_ended(name) is None
 
 
-@pytest.mark.extended
-@pytest.mark.parametrize("seed", long_after(2, range(200)))
+@pytest.mark.parametrize("seed", long_after(1, range(200)))
 def test_simulated_nodes_with_short_streams_restart_in_turn(seed: int) -> None:
     rng = Random(seed)
 
@@ -63,7 +62,6 @@ def test_simulated_nodes_with_short_streams_restart_in_turn(seed: int) -> None:
     run(scenario, seed)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("seed", long_after(2, range(200)))
 def test_simulated_node_with_endless_streams_leaves_in_time(seed: int) -> None:
     """With an odd seed, the node is the client's contact."""
@@ -83,7 +81,6 @@ def test_simulated_node_with_endless_streams_leaves_in_time(seed: int) -> None:
     run(scenario, seed)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("seed", long_after(2, range(200)))
 def test_simulated_contact_that_relays_endless_streams_leaves_in_time(seed: int) -> None:
     rng = Random(seed)
@@ -104,7 +101,6 @@ def test_simulated_contact_that_relays_endless_streams_leaves_in_time(seed: int)
     run(scenario, seed)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("seed", long_after(2, range(200)))
 def test_simulated_crash_of_a_client_or_a_node_ends_its_streams(seed: int) -> None:
     rng = Random(seed)
@@ -156,7 +152,6 @@ async def end_process(nodes: Processes, name: str) -> None:
     await nodes.wait(lambda: name in nodes.ended, TIMEOUT, f"{name} to end")
 
 
-@pytest.mark.slow
 async def test_real_processes_with_short_streams_restart_in_turn() -> None:
     async with real_nodes() as (nodes, client), Callers(client, Random(0)).running():
         for name in NODES:
@@ -166,7 +161,6 @@ async def test_real_processes_with_short_streams_restart_in_turn() -> None:
             await nodes.agreed(*NODES, within=TIMEOUT)
 
 
-@pytest.mark.slow
 async def test_real_process_with_endless_streams_leaves_in_time() -> None:
     async with real_nodes() as (nodes, client):
         listeners = Listeners(client, FEEDS)
@@ -174,7 +168,6 @@ async def test_real_process_with_endless_streams_leaves_in_time() -> None:
             await end_process(nodes, "n1")
 
 
-@pytest.mark.slow
 async def test_kill_of_a_real_client_or_node_ends_its_streams() -> None:
     async with real_nodes() as (nodes, client):
         await nodes.start("n4", NODES, feeds=FEEDS)

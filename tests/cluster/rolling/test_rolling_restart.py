@@ -23,8 +23,7 @@ JOINING = "n4"
 TIMEOUT = 60.0
 
 
-@pytest.mark.extended
-@pytest.mark.parametrize("seed", long_after(3, range(200)))
+@pytest.mark.parametrize("seed", long_after(2, range(200)))
 def test_rolling_restart_of_simulated_nodes_loses_nothing(seed: int) -> None:
     """C8, S2, S8: the seed chooses the latency, the order and times of the restarts, and whether there is a store."""
     rng = Random(seed)
@@ -58,7 +57,6 @@ def test_rolling_restart_of_simulated_nodes_loses_nothing(seed: int) -> None:
     run(scenario, seed)
 
 
-@pytest.mark.slow
 async def test_rolling_restart_of_real_processes_loses_nothing() -> None:
     """C8, S2, S8: the nodes run on Trio, asyncio and uvloop. The oldest leaves first, so the singleton has to move."""
     async with processes(len(NODES) + 1, module="tests.cluster.rolling.child") as nodes:

@@ -17,8 +17,6 @@ from casty_trio.testing import Simulation
 from tests.cluster.membership.simulated_clusters import NAME, PORT, Cluster, cluster, run
 from tests.helpers.internals import entity_home
 
-pytestmark = pytest.mark.extended
-
 
 @dataclass(frozen=True)
 class Visit:

@@ -19,8 +19,6 @@ from tests.helpers.internals import entity_home, shard_homes
 from tests.helpers.long_cases import long_after
 from tests.sim.shop import Carts, GetAll, Msg, Put, entity_request, make_client
 
-pytestmark = pytest.mark.extended
-
 NAMES = ("n1", "n2", "n3")
 SHARDS = 12
 

@@ -24,8 +24,6 @@ from tests.cluster.membership.simulated_clusters import PORT, Cluster, cluster, 
 from tests.helpers.internals import shard_homes
 from tests.sim.shop import assert_no_message_lost, make_client
 
-pytestmark = pytest.mark.extended
-
 THREE = ("n1", "n2", "n3")
 COUNT = 6
 

@@ -20,8 +20,6 @@ from tests.cluster.sharding.several_nodes import Log, recorded_carts, recording
 from tests.helpers.long_cases import long_after
 from tests.sim.shop import Carts, GetAll, Put, entity_request
 
-pytestmark = pytest.mark.extended
-
 IDS = [f"user-{number}" for number in range(12)]
 NO_HOST = "no member hosts 'cart': its messages wait until one spawns it without proxy=True"
 

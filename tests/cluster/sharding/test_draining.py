@@ -20,8 +20,6 @@ from tests.cluster.sharding.recorded_entities import Close, Diary, GetActorNumbe
 from tests.helpers.internals import services_of
 from tests.sim.shop import assert_no_message_lost, make_node
 
-pytestmark = pytest.mark.extended
-
 Region = ActorRef[ShardEnvelope[Msg]]
 Body = Callable[[ClusteredActorSystem, Region, EntityChildren, Diary], Awaitable[None]]
 

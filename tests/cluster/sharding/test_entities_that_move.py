@@ -22,7 +22,6 @@ def get_info(entity_id: str) -> Callable[[ActorRef[EntityInfo]], ShardEnvelope[M
     return lambda reply_to: ShardEnvelope(entity_id, GetInfo(reply_to))
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("seed", long_after(1, range(2)))
 def test_moves_and_passivation_lose_no_message(seed: int) -> None:
     """S2, S7: nodes join and leave while entities are passivated by limit, by idle time and on request.

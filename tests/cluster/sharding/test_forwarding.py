@@ -51,8 +51,6 @@ from tests.sim.shop import (
     request,
 )
 
-pytestmark = pytest.mark.extended
-
 NODES = ("n1", "n2", "n3")
 LOADING = 2.0
 """How long a node loads before it spawns its types, in seconds."""

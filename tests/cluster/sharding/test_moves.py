@@ -227,7 +227,6 @@ def test_leaving_node_warns_if_its_shards_have_not_moved(caplog: pytest.LogCaptu
     assert ("may be lost: raise ShardingSettings.leave_timeout" in caplog.text) == has_crash
 
 
-@pytest.mark.extended
 def test_leaving_node_waits_for_an_entity_that_cannot_be_cancelled() -> None:
     """S1: otherwise, another node would start it too early."""
 
@@ -411,7 +410,6 @@ class NeverSettles(AllocationStrategy):
         return {shard: other for host, other in zip(hosts, hosts[::-1], strict=True) for shard in host.shards}
 
 
-@pytest.mark.extended
 def test_repeated_moves_of_a_shard_are_delayed() -> None:
     """S4: with growing delays, until the hosts change."""
 

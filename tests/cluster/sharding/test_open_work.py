@@ -580,7 +580,6 @@ async def outcomes(system: ClusteredActorSystem, way: Way, timeout: float = 20.0
     return found
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     ("way", "options"),
     [*((way, {}) for way in FINISHING_WAYS), ("pipe", {"stop_message": Close()}), ("timer", {"remember_entities": True})],
@@ -633,7 +632,6 @@ def test_ask_fails_when_the_time_of_a_leaving_node_is_over(way: Way) -> None:
     run_cluster(2, scenario)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("way", ["pipe", "task tells itself", "timer", "helper tells back"])
 def test_shards_move_without_a_failed_ask(way: Way) -> None:
     """S2: although their entities always have open work."""
@@ -657,7 +655,6 @@ def test_shards_move_without_a_failed_ask(way: Way) -> None:
     run_cluster(1, scenario)
 
 
-@pytest.mark.extended
 def test_rebalance_fails_no_ask_although_entities_always_have_open_asks() -> None:
     """S2: as with long polls, of which a new one starts before the last one ends. Each of them has its whole time."""
 
@@ -711,7 +708,6 @@ def test_task_started_with_the_entity_delays_no_move() -> None:
     run_cluster(2, scenario)
 
 
-@pytest.mark.extended
 def test_entity_over_the_limit_that_waits_with_stashed_messages_delays_no_move() -> None:
     """S2: the next instance gets these messages, however long the entity has waited."""
     starts = list[str]()

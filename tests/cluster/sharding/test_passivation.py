@@ -32,8 +32,6 @@ from tests.cluster.sharding.recorded_entities import Close, Ctx, Diary, GetActor
 from tests.helpers.internals import message_counts
 from tests.sim.shop import SHARDS, assert_no_message_lost, make_node
 
-pytestmark = pytest.mark.extended
-
 Region = ActorRef[ShardEnvelope[Msg]]
 Body = Callable[[ClusteredActorSystem, Region, Diary], Awaitable[None]]
 

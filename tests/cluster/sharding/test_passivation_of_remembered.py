@@ -10,9 +10,10 @@ from trio.testing import MockClock
 
 from casty_trio import ActorContext, Behavior, Behaviors, ClusteredActorSystem, Passivation
 from casty_trio.stores import MemoryStore
+from tests.helpers.event_loops import long_on_asyncio
 from tests.node.test_pollers_on_both_loops import VirtualTimeEnv
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, long_on_asyncio]
 
 WORK: dict[str, Callable[[ActorContext[Any]], object]] = {
     "timer": lambda ctx: ctx.timers.periodic("beat", 100, "beat"),

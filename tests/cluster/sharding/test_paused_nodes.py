@@ -17,8 +17,6 @@ from tests.helpers.internals import entity_home
 from tests.helpers.long_cases import long_after
 from tests.sim.shop import Carts, GetAll, Msg, Put, entity_request
 
-pytestmark = pytest.mark.extended
-
 
 class Handled:
     """Messages that entities have handled, with time and node."""

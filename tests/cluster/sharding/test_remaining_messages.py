@@ -28,8 +28,6 @@ from tests.cluster.sharding.stores import FaultyStore
 from tests.helpers.internals import region_state, shard_homes
 from tests.sim.shop import request
 
-pytestmark = pytest.mark.extended
-
 
 class Unencodable:
     """Message type that cannot be encoded, because it has no fields."""

@@ -99,7 +99,6 @@ async def problems(system: ClusteredActorSystem) -> list[Problem]:
     return find_problems(await system.inspector.cluster(), await system.inspector.top())
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(("spawn", "way"), CASES)
 async def test_failed_actor_comes_back_and_is_a_problem_meanwhile(spawn: Spawn, way: str) -> None:
     """S10."""
@@ -119,7 +118,6 @@ async def test_failed_actor_comes_back_and_is_a_problem_meanwhile(spawn: Spawn, 
         assert not any("waits to restart" in each.text for each in await problems(system))
 
 
-@pytest.mark.extended
 async def test_problem_lasts_as_long_as_the_back_off() -> None:
     settings = Settings(entities=EntitySettings(min_restart_delay=600, max_restart_delay=600))
     async with TestSystem(settings=settings) as system:

@@ -38,7 +38,6 @@ def test_each_node_reaches_the_entities_on_all_nodes() -> None:
     run_cluster(3, scenario)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("seed", long_after(1, range(3)))
 @pytest.mark.parametrize("delay", [0.0, 0.4])
 def test_planned_changes_lose_no_message(seed: int, delay: float) -> None:
@@ -87,7 +86,6 @@ def test_planned_changes_lose_no_message(seed: int, delay: float) -> None:
     run_cluster(4, scenario, seed=seed)
 
 
-@pytest.mark.extended
 def test_entities_reply_again_after_crashes() -> None:
     """S3: first the coordinator crashes, and then another node."""
 
@@ -177,7 +175,6 @@ def test_node_with_another_number_of_shards_is_rejected() -> None:
     run_cluster(1, scenario)
 
 
-@pytest.mark.extended
 def test_minority_stops_its_entities_and_joins_again() -> None:
     """S1, C6: its entities stop before the majority starts them, even if a handler takes long."""
 

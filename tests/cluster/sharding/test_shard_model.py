@@ -115,7 +115,6 @@ class RotatingStrategy(RendezvousHash):
         return {shard: hosts[place - 1] for place, host in enumerate(hosts) for shard in host.shards}
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("seed", SEEDS)
 def test_repeated_moves_are_never_cancelled(seed: int) -> None:
     """S2: a move may start before all regions know that the last one has ended."""

@@ -38,7 +38,6 @@ def test_oldest_node_runs_the_singleton_for_all() -> None:
     run(scenario)
 
 
-@pytest.mark.extended
 def test_nodes_that_start_together_run_one_singleton() -> None:
     """S8: whichever node is first. Messages wait until the singleton runs."""
     for seed in range(4):
@@ -61,7 +60,6 @@ def test_nodes_that_start_together_run_one_singleton() -> None:
         run(scenario, seed)
 
 
-@pytest.mark.extended
 def test_singleton_moves_when_its_node_leaves() -> None:
     """S8: no message is lost, messages of each sender stay in order, and two instances never run at a time."""
     for seed in range(2):
@@ -177,7 +175,6 @@ def test_messages_sent_after_a_crash_wait_for_the_next_instance() -> None:
     run(scenario)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("down", [0.0, 2.0])
 def test_messages_wait_for_the_next_instance_if_the_crashed_node_starts_again(down: float) -> None:
     """S8: also those that were sent after the crash and before the restart, and those sent before the member is removed."""
@@ -202,7 +199,6 @@ def test_messages_wait_for_the_next_instance_if_the_crashed_node_starts_again(do
         run(scenario, seed)
 
 
-@pytest.mark.extended
 def test_minority_stops_its_singleton_before_the_majority_starts_one() -> None:
     """S8 and C6: two instances never run at a time."""
     for seed in range(2):
@@ -223,7 +219,6 @@ def test_minority_stops_its_singleton_before_the_majority_starts_one() -> None:
         run(scenario, seed)
 
 
-@pytest.mark.extended
 def test_messages_in_transit_stay_in_order() -> None:
     """S12: with a slow link between the old and the new host, and faster links to the sender."""
     for seed in range(2):
@@ -249,7 +244,6 @@ def test_messages_in_transit_stay_in_order() -> None:
         run(scenario, seed)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("sender", ["n2", "n3"])
 def test_messages_that_move_come_before_held_ones(sender: str) -> None:
     """S8: the old host forwards them only after the slowest node has replied. The sender holds later ones."""
@@ -424,7 +418,6 @@ def test_second_stop_with_a_shorter_grace_period_is_quicker(stop_message: Close 
     run(scenario)
 
 
-@pytest.mark.extended
 def test_downed_node_can_spawn_singletons_before_it_joins_again() -> None:
     """C6: it still waits for the end of another singleton."""
 
@@ -551,7 +544,6 @@ def test_messages_wait_for_a_failed_singleton(next_host: str, has_lease: bool) -
     run(scenario)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(("stall", "is_lost"), [(3, False), (15, True)])
 def test_message_on_a_stalled_link_to_a_leaving_host_is_handled_or_reported(
     stall: float, is_lost: bool, caplog: pytest.LogCaptureFixture

@@ -22,8 +22,6 @@ from tests.cluster.sharding.singletons import THREE, Refs, formed, leave, where
 from tests.helpers.cancelled_nursery import fail_when_cancelled
 from tests.sim.shop import assert_no_message_lost, make_node
 
-pytestmark = pytest.mark.extended
-
 QUICK = Settings(singletons=SingletonSettings(lease_interval=1.0, lease_timeout=0.5, lease_lost_after=4.0))
 
 

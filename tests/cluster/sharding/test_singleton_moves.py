@@ -32,8 +32,6 @@ from tests.cluster.sharding.singletons import THREE, Refs, formed, leave, where
 from tests.helpers.long_cases import long_after
 from tests.sim.shop import assert_no_message_lost
 
-pytestmark = pytest.mark.extended
-
 SHORT = Settings(singletons=SingletonSettings(stop_timeout=2.0))
 
 

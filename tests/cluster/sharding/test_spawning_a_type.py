@@ -167,7 +167,6 @@ def test_type_can_only_be_spawned_in_an_open_system() -> None:
     simulate(scenario, 1)
 
 
-@pytest.mark.extended
 def test_system_can_stop_thousands_of_entities() -> None:
     """L3: no task is left, and the statistics add up."""
 

@@ -16,8 +16,6 @@ from casty_trio.stores import MemoryStore
 from casty_trio.testing import Simulation, simulate
 from tests.sim.shop import PORT, make_node
 
-pytestmark = pytest.mark.extended
-
 
 @dataclass(frozen=True)
 class Row:

@@ -17,8 +17,6 @@ from tests.cluster.membership.simulated_clusters import cluster
 from tests.cluster.sharding.nodes import Runner
 from tests.sim.shop import SHARDS, Carts, GetAll, Ignore, Leave, cart, entity_request, request, run_node_and_client
 
-pytestmark = pytest.mark.extended
-
 
 async def check_ask_ends_with_actor(ask: Callable[[], Awaitable[Any]], stop: Callable[[], object]) -> None:
     """Check that an ask waits as long as the actor runs, and then fails."""

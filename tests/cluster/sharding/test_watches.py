@@ -46,8 +46,6 @@ from tests.sim.shop import (
     run_node_and_client,
 )
 
-pytestmark = pytest.mark.extended
-
 
 async def check_watch_ends(node: ClusteredActorSystem, ref: ActorRef[Any], end: Callable[[], object]) -> Terminated:
     """Check that a watch causes no signal while the actor runs, and one when it ends."""

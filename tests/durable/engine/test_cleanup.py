@@ -27,8 +27,6 @@ from tests.durable.engine.notes import Do, Notes, ask, with_events, with_state
 from tests.helpers.long_cases import long_after
 from tests.sim.shop import make_client, make_node
 
-pytestmark = pytest.mark.extended
-
 KEEP = 60
 SETTINGS = EntitySettings(keep_deleted=KEEP)
 REMOVED = 3 * KEEP

@@ -34,7 +34,7 @@ from tests.durable.engine.bank import NAMES, OWNERS, Bank
 from tests.helpers.internals import entity_home, region_state
 from tests.sim.shop import make_node
 
-pytestmark = [pytest.mark.anyio, pytest.mark.extended]
+pytestmark = pytest.mark.anyio
 
 
 def test_entity_keeps_its_state_on_another_node() -> None:

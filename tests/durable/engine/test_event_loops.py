@@ -169,7 +169,6 @@ async def test_message_between_entities_takes_effect_once_although_commits_fail(
         assert await ask(node, node.entity_ref("person", "bob")) == ("first", "second")
 
 
-@pytest.mark.extended
 async def test_row_of_a_deleted_entity_is_removed(autojump_clock: MockClock) -> None:
     """D15."""
     store = MemoryStore()

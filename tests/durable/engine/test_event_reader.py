@@ -17,9 +17,10 @@ from casty_trio._wire.serialization.types import type_names
 from casty_trio.errors import DecodeError, SettingsError, UsageError
 from casty_trio.stores import MemoryStore
 from tests.durable.engine.accounts import FaultyStore
+from tests.helpers.event_loops import long_on_asyncio
 from tests.helpers.store_reports import store_report
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, long_on_asyncio]
 
 
 @dataclass(frozen=True)

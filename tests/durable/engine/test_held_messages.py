@@ -20,8 +20,9 @@ from casty_trio import (
     ShardEnvelope,
 )
 from casty_trio.stores import MemoryStore
+from tests.helpers.event_loops import long_on_asyncio
 
-pytestmark = [pytest.mark.anyio, pytest.mark.extended]
+pytestmark = [pytest.mark.anyio, long_on_asyncio]
 
 SERVICE: ServiceKey[str] = ServiceKey("readers")
 

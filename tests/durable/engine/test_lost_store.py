@@ -17,8 +17,6 @@ from casty_trio.stores import MemoryStore
 from casty_trio.testing import SimulatedEnv, Simulation, simulate
 from tests.helpers.internals import entity_home, region_state, shard_homes
 
-pytestmark = pytest.mark.extended
-
 PORT: Final = 25_520
 NAMES: Final = ("n1", "n2", "n3")
 IDS: Final = tuple(f"log-{number}" for number in range(12))

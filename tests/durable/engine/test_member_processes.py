@@ -22,8 +22,6 @@ from tests.cli.program import Count
 from tests.cluster.remote.nodes import until
 from tests.stores.postgres import new_database, postgres_server
 
-pytestmark = pytest.mark.slow
-
 ROOT: Final = Path(__file__).parents[3]
 ENTITIES: Final = 30
 

@@ -19,8 +19,6 @@ from casty_trio.testing import Simulation, simulate
 from tests.cluster.membership.simulated_clusters import NAME, PORT, Cluster, cluster
 from tests.helpers.internals import entity_home
 
-pytestmark = pytest.mark.extended
-
 THREE = ("n1", "n2", "n3")
 
 

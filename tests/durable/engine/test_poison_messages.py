@@ -38,7 +38,7 @@ from tests.helpers.long_cases import long_after
 from tests.helpers.store_reports import store_report
 from tests.stores.postgres import new_database
 
-pytestmark = [pytest.mark.anyio, pytest.mark.extended]
+pytestmark = pytest.mark.anyio
 
 T = TypeVar("T")
 PORT = 25520
@@ -378,7 +378,6 @@ def test_nothing_is_recorded_without_a_crash() -> None:
     simulate(scenario, 1)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("database", ["sqlite", "postgres"])
 @pytest.mark.parametrize("outcome", ["succeeds", "fails once"])
 async def test_blocking_handler_is_recorded_until_it_ends(database: str, outcome: str, tmp_path: Path) -> None:

@@ -13,7 +13,6 @@ from tests.durable.engine.processes.clients import Clients
 from tests.durable.engine.processes.steps import ENTITIES, NODES, StoreName, open_bank
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("store", "nodes"),
     [

@@ -149,7 +149,6 @@ def test_projections_are_listed_with_position_and_lag() -> None:
     simulate(scenario, 1)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("crashes", [True, False])
 def test_one_projection_runs_in_a_cluster_and_continues_on_another_node(crashes: bool) -> None:
     """D12."""

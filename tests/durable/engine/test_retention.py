@@ -17,9 +17,10 @@ from casty_trio.stores import MemoryStore
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.membership.simulated_clusters import cluster
 from tests.durable.engine.tills import Sales, Sold, sell, till, till_entity
+from tests.helpers.event_loops import long_on_asyncio
 from tests.helpers.store_reports import store_report
 
-pytestmark = [pytest.mark.anyio, pytest.mark.extended]
+pytestmark = pytest.mark.anyio
 
 
 async def revisions(store: MemoryStore, entity_id: str, kind: str = "") -> list[int]:
@@ -175,6 +176,7 @@ def test_retention_needs_a_store() -> None:
     simulate(scenario, 1)
 
 
+@long_on_asyncio
 async def test_nodes_that_delete_events_at_the_same_time_find_the_store_available(
     autojump_clock: MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -20,8 +20,6 @@ from tests.durable.engine.accounts import account_entity, deposit
 from tests.helpers.internals import entity_home, shard_homes
 from tests.helpers.long_cases import long_after
 
-pytestmark = pytest.mark.extended
-
 THREE = ("n1", "n2", "n3")
 FIVE = (*THREE, "n4", "n5")
 

@@ -19,8 +19,6 @@ from casty_trio.testing import Simulation, simulate
 from tests.durable.engine.accounts import account_entity, deposit
 from tests.helpers.internals import access_statistics
 
-pytestmark = pytest.mark.extended
-
 OLD, NEW = bytes(range(32)).hex(), bytes(range(32, 64)).hex()
 
 

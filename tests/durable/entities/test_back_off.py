@@ -10,8 +10,9 @@ import pytest
 from casty_trio.stores import MemoryStore
 from casty_trio.testing import TestSystem
 from tests.durable.entities.notebooks import Desk, Notebook, open_desk
+from tests.helpers.event_loops import long_on_asyncio
 
-pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock"), pytest.mark.extended]
+pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]
 
 MINUTE = 60.0
 HOUR = 60 * MINUTE
@@ -65,6 +66,7 @@ async def test_failing_message_is_tried_for_about_an_hour_with_growing_delays(ho
     assert (message.failures, message.error) == (20, r"ConnectionError: no\0reply")
 
 
+@long_on_asyncio
 @BOTH
 async def test_message_takes_effect_once_within_minutes_after_an_outage(how: str) -> None:
     async with open_desk() as desk:
@@ -135,6 +137,7 @@ async def test_back_off_continues_in_another_process(how: str) -> None:
         assert (await later.ann.read())[0] == "done"
 
 
+@long_on_asyncio
 async def test_stopped_entity_starts_for_the_next_attempt_and_not_for_the_tells_behind_it() -> None:
     async with open_desk() as desk:
         outage = await start(desk, "tell")
@@ -170,6 +173,7 @@ async def test_inspector_shows_the_error_and_the_next_attempt(how: str) -> None:
     assert message.due_in == pytest.approx(511 + 300 - 600, abs=1)
 
 
+@long_on_asyncio
 @pytest.mark.parametrize(
     ("how", "action", "lines"),
     [

@@ -10,8 +10,9 @@ import pytest
 from casty_trio import Entity, message
 from casty_trio.errors import ActorFailedError
 from casty_trio.testing import TestSystem
+from tests.helpers.event_loops import long_on_asyncio
 
-pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]
+pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock"), long_on_asyncio]
 
 
 @dataclass

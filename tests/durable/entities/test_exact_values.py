@@ -18,9 +18,10 @@ from casty_trio._durable.entities.application_errors import ErrorCodec
 from casty_trio.errors import CastyError
 from casty_trio.stores import MemoryStore
 from casty_trio.testing import TestSystem
+from tests.helpers.event_loops import long_on_asyncio
 from tests.wire.serialization.stored import state_codec
 
-pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock"), pytest.mark.extended]
+pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]
 
 MORNING = datetime(2027, 3, 1, 9, tzinfo=ZoneInfo("Europe/Berlin"))
 
@@ -90,6 +91,7 @@ async def deliver(place: str, annotation: Any, value: object) -> str:
         return await (await system.job(show).start(value)).result()
 
 
+@long_on_asyncio
 @pytest.mark.parametrize("place", ["call", "job"])
 @pytest.mark.parametrize(
     ("annotation", "value"),

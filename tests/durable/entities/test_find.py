@@ -32,6 +32,7 @@ from casty_trio.errors import (
 )
 from casty_trio.stores import MemoryStore, PostgresStore, SqliteStore, StateStore
 from casty_trio.testing import TestSystem
+from tests.helpers.event_loops import long_on_asyncio
 from tests.stores.postgres import new_database
 
 pytestmark = pytest.mark.anyio
@@ -74,7 +75,8 @@ async def add_orders(system: ClusteredActorSystem) -> None:
     await system.entity(Order, "other/1").change("open", "ann")
 
 
-@pytest.mark.parametrize("database", ["memory", "sqlite", pytest.param("postgres", marks=pytest.mark.slow)])
+@long_on_asyncio
+@pytest.mark.parametrize("database", ["memory", "sqlite", "postgres"])
 async def test_entities_are_found_by_fields_and_prefix_in_the_order_of_their_ids(database: str, tmp_path: Path) -> None:
     stores: dict[str, Callable[[], StateStore]] = {
         "memory": MemoryStore,
@@ -136,6 +138,7 @@ async def test_method_can_find(entity_system: TestSystem) -> None:
     assert await entity_system.entity(Order, "acme/1").open_orders() == ["acme/1", "acme/2", "other/1"]
 
 
+@long_on_asyncio
 async def test_client_reads_pages_that_fit_into_messages() -> None:
     expected, large = [f"{number:03}" for number in range(130)], "x" * 200_000
     async with ClusteredActorSystem("shop", "127.0.0.1", 0, store=MemoryStore(), insecure=True) as system:
@@ -211,6 +214,7 @@ async def test_values_are_compared_as_python_compares_them(entity_system: TestSy
         assert await ids(entity_system.find(Thing, **{name: value})) == ["wanted"], name
 
 
+@long_on_asyncio
 @pytest.mark.parametrize(
     ("fields", "text"),
     [
@@ -427,7 +431,7 @@ async def test_each_release_finds_a_state_without_the_field_by_its_own_default(
     assert await found_by(store, user_class(tier=default("free")), tier="free") == ["a", "b"]
 
 
-@pytest.mark.extended
+@long_on_asyncio
 async def test_states_with_and_without_fields_are_merged_over_several_pages(autojump_clock: object) -> None:
     store, users = MemoryStore(), [f"{number:03}" for number in range(330)]
     await run_release(store, user_class(), **{user: {} for user in users[::3]})

@@ -19,8 +19,6 @@ from casty_trio.testing import Simulation, simulate
 from tests.durable.entities.statements import CountingStore, Line, Statement, collect
 from tests.helpers.internals import entity_home
 
-pytestmark = pytest.mark.extended
-
 PORT: Final = 25_520
 NAMES: Final = ("n1", "n2", "n3")
 

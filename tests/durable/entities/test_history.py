@@ -16,6 +16,7 @@ from casty_trio.errors import EventsDeletedError, SettingsError, StateVersionErr
 from casty_trio.settings import EntitySettings
 from casty_trio.testing import TestSystem
 from tests.durable.entities.statements import CountingStore, Entry, Line, Note, Statement, Total, collect
+from tests.helpers.event_loops import long_on_asyncio
 from tests.stores.postgres import new_database
 
 pytestmark = pytest.mark.anyio
@@ -361,7 +362,7 @@ async def test_persisted_events_and_projections_see_emitted_events(system: TestS
     assert projected == [Line(5), Line(6)]
 
 
-@pytest.mark.extended
+@long_on_asyncio
 @pytest.mark.parametrize("database", ["sqlite", "postgres"])
 async def test_client_follows_large_events_in_a_real_database(database: str, tmp_path: Path) -> None:
     """E4."""

@@ -15,8 +15,9 @@ import pytest
 from casty_trio import ApplicationError, Entity
 from casty_trio.stores import MemoryStore
 from casty_trio.testing import TestSystem
+from tests.helpers.event_loops import long_on_asyncio
 
-pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock"), pytest.mark.extended]
+pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]
 
 
 @dataclass
@@ -126,6 +127,7 @@ async def test_each_entity_gets_its_own_generated_value_also_after_a_deletion() 
         assert len(tokens | {await first.token()}) == 3
 
 
+@long_on_asyncio
 @each_state
 async def test_generated_value_that_a_caller_has_read_survives_a_restart(state: type) -> None:
     """E6."""

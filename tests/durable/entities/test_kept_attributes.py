@@ -164,7 +164,6 @@ async def test_kept_object_is_rolled_back_with_the_state(system: TestSystem, cls
     assert [await cart.add("milk")] == await stored_items(system, cls) == [["tea", "milk"]]
 
 
-@pytest.mark.extended
 @each_way
 @pytest.mark.parametrize("how", ["delete", "new state", "new list"])
 async def test_kept_object_follows_a_state_that_was_replaced(system: TestSystem, cls: type[Cart], how: str) -> None:

@@ -231,7 +231,6 @@ async def test_nested_call_of_a_tell_or_timer_takes_effect_once(system: TestSyst
     assert script.results == [5, 5, 5]
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(("how", "key"), [("tell", None), ("timer", None), ("tell", "a"), ("through another", None)])
 async def test_nested_calls_of_a_message_that_was_set_aside_for_days_take_effect_once(
     system: TestSystem, script: Script, how: str, key: str | None
@@ -271,7 +270,6 @@ async def run_client(contact: str, item: str, env: Env, name: str) -> None:
         await place_once(client, "ask", item)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("place", ["same node", "other node"])
 @pytest.mark.parametrize("how", ["ask", "client", "key", "tell", "timer"])
 def test_nested_call_takes_effect_once_if_the_node_crashes_before_the_outer_commit(

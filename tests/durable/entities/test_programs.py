@@ -28,8 +28,6 @@ from casty_trio.errors import ActorFailedError
 from casty_trio.stores import MemoryStore
 from casty_trio.testing import TestSystem, virtual_time
 
-pytestmark = pytest.mark.extended
-
 S = TypeVar("S", bound=Any)
 T = TypeVar("T")
 

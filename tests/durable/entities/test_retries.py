@@ -13,7 +13,7 @@ import pytest
 from casty_trio import ApplicationError, Entity
 from casty_trio.errors import ActorFailedError
 from casty_trio.testing import TestSystem
-from tests.helpers.event_loops import only_on_asyncio
+from tests.helpers.event_loops import long_on_asyncio, only_on_asyncio
 
 pytestmark = pytest.mark.anyio
 
@@ -222,7 +222,7 @@ async def test_undone_call_is_made_again_and_others_are_not(shop: Shop) -> None:
     assert (await shop.tea.count(), await shop.card.count()) == (0, 1)
 
 
-@pytest.mark.extended
+@long_on_asyncio
 @pytest.mark.parametrize("ending", ["refusal", "time limit"])
 @pytest.mark.parametrize("how", ["run", "run_later"])
 async def test_call_is_undone_however_its_method_is_rolled_back(shop: Shop, ending: str, how: str) -> None:

@@ -13,8 +13,9 @@ import pytest
 from casty_trio import ApplicationError, Behaviors, Entity, Workflow, job, step
 from casty_trio.errors import ActorFailedError, UnknownWorkflowError, UsageError, WorkflowInboxFullError
 from casty_trio.testing import TestSystem
+from tests.helpers.event_loops import long_on_asyncio
 
-pytestmark = [pytest.mark.anyio, pytest.mark.extended]
+pytestmark = pytest.mark.anyio
 
 
 @dataclass
@@ -157,6 +158,7 @@ async def test_retry_waits_for_the_undo(system: TestSystem, world: World, how: s
     assert await run_until_done(system, how) == ["reserve", "release", "reserve"]
 
 
+@long_on_asyncio
 @pytest.mark.parametrize("how", ["key", "tell", "timer", "own tell"])
 async def test_undo_by_the_entity_itself_comes_first_if_it_can(system: TestSystem, world: World, how: str) -> None:
     async def script(self: Log) -> None:
@@ -216,6 +218,7 @@ async def test_call_waits_for_one_failing_attempt(system: TestSystem, world: Wor
     assert await system.store.list_messages(None, 0, 10) == []
 
 
+@long_on_asyncio
 async def test_call_waits_for_earlier_tells_but_not_for_ever_new_ones(system: TestSystem, world: World) -> None:
     async def script(self: Log) -> None:
         await self.write("")

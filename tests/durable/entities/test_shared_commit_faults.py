@@ -16,8 +16,9 @@ from casty_trio._stores.records import StateClaim, StateCommit
 from casty_trio.errors import CastyError
 from casty_trio.testing import TestSystem, wait_all_tasks_blocked
 from tests.durable.engine.accounts import FaultyStore
+from tests.helpers.event_loops import long_on_asyncio
 
-pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock"), pytest.mark.extended]
+pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock"), long_on_asyncio]
 
 FORBIDDEN = "forbidden"
 MEGABYTE = 1024 * 1024

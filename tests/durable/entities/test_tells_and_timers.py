@@ -14,8 +14,9 @@ from casty_trio.events import DeadLetter
 from casty_trio.stores import MemoryStore
 from tests.actors.supervised_actors import collect_events
 from tests.durable.entities.notebooks import Notebook, PageFullError, Written, open_desk
+from tests.helpers.event_loops import long_on_asyncio
 
-pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]
+pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock"), long_on_asyncio]
 
 
 async def test_tells_arrive_in_order_also_at_the_sender_itself() -> None:

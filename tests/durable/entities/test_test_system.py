@@ -19,6 +19,7 @@ from casty_trio import ApplicationError, ClusteredActorSystem, Entity, resource
 from casty_trio.errors import SettingsError, UnknownActorError
 from casty_trio.stores import MemoryStore, SqliteStore
 from casty_trio.testing import ActorFailures, LivelockError, Simulation, TestSystem, _system as system_module, simulate
+from tests.helpers.event_loops import long_on_asyncio
 
 pytestmark = pytest.mark.anyio
 
@@ -91,6 +92,7 @@ async def test_settle_waits_for_tells_that_follow_from_tells(system: TestSystem)
     assert await entries(system) == ["far"]
 
 
+@long_on_asyncio
 async def test_settle_waits_for_a_method_that_sleeps(autojump_clock: MockClock, system: TestSystem) -> None:
     await system.entity(Diary, "ann").pass_on("slow")
     await system.settle()

@@ -19,8 +19,6 @@ from tests.cluster.membership.simulated_clusters import NAME, PORT, Cluster, clu
 from tests.durable.entities.notebooks import Notebook, Script
 from tests.helpers.internals import entity_home
 
-pytestmark = pytest.mark.extended
-
 T = TypeVar("T")
 
 

@@ -15,8 +15,6 @@ from casty_trio._stores.runs.records import ExchangeResult, RunCommit
 from casty_trio.stores import MemoryStore
 from casty_trio.testing import Simulation, simulate
 
-pytestmark = pytest.mark.extended
-
 LENGTH = timedelta(seconds=12)
 TROUBLE = 5.0
 

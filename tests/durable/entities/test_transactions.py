@@ -367,7 +367,6 @@ async def test_entity_that_is_only_read_stores_no_state() -> None:
         assert stored is None or stored.state is None
 
 
-@pytest.mark.slow
 @only_on_asyncio
 async def test_method_is_a_transaction_in_postgres() -> None:
     """E1."""

@@ -306,7 +306,6 @@ def test_iteration_of_changes_ends_with_the_client() -> None:
     with_client(scenario)
 
 
-@pytest.mark.slow
 @pytest.mark.anyio
 async def test_client_follows_values_on_trio_and_asyncio() -> None:
     node = NodeInThread()

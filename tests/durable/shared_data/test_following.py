@@ -19,8 +19,6 @@ from tests.cluster.membership.simulated_clusters import Cluster
 from tests.durable.shared_data.programs import on_one_node, with_client
 from tests.sim.shop import small_link
 
-pytestmark = pytest.mark.extended
-
 SIZE = 500
 KINDS = ["set", "map", "set in a map"]
 

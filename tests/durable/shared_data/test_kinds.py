@@ -19,8 +19,6 @@ from tests.cluster.membership.simulated_clusters import NAME, PORT, Cluster
 from tests.durable.shared_data.programs import Unknown, on_one_node, on_three_nodes, with_client, with_clusters
 from tests.helpers.internals import services_of
 
-pytestmark = pytest.mark.extended
-
 
 @dataclass(frozen=True)
 class Use:

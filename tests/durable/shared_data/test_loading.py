@@ -15,7 +15,7 @@ from casty_trio.testing import Simulation, simulate
 from tests.cluster.membership.simulated_clusters import cluster
 from tests.stores.standby import stop_replication
 
-pytestmark = [pytest.mark.extended, pytest.mark.anyio]
+pytestmark = pytest.mark.anyio
 
 DAY = 86_400
 

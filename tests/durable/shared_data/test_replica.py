@@ -200,7 +200,6 @@ def test_change_of_a_large_set_reads_only_equal_items() -> None:
     assert set(read) == {b"3", b"1002"}
 
 
-@pytest.mark.extended
 @settings(max_examples=100)
 @given(st.integers(0, 2**32), st.sampled_from([1, 300, 1_000_000]))
 def test_reader_gets_the_value_of_the_node_that_it_asks(seed: int, most: int) -> None:

@@ -24,8 +24,6 @@ from tests.durable.shared_data.programs import FIVE, on_one_node, on_three_nodes
 from tests.helpers.internals import node_of, services_of
 from tests.sim.shop import Fill, Msg, Name, cart, small_link
 
-pytestmark = pytest.mark.extended
-
 
 @dataclass(frozen=True)
 class User:

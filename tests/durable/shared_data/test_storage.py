@@ -21,8 +21,6 @@ from tests.durable.shared_data.programs import THREE, with_clusters
 from tests.sim.shop import Name, cart
 from tests.wire.serialization.class_versions import version
 
-pytestmark = pytest.mark.extended
-
 
 class FailingStore(MemoryStore):
     """A store that can be unavailable for claims. Nodes still find each other in it."""

@@ -564,7 +564,6 @@ def nodes_that_fail_when_paused(bench: Bench) -> Any:
     return node
 
 
-@pytest.mark.extended
 @silence()
 def test_shrink_finds_the_smallest_plan_with_the_same_failure() -> None:
     plans = [Swarm().plan(seed) for seed in range(200)]

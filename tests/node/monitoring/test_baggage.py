@@ -18,6 +18,7 @@ from casty_trio._actors.tracing.baggage import MAX_ENTRIES, with_baggage
 from casty_trio.settings import Settings
 from casty_trio.stores import MemoryStore
 from casty_trio.testing import TestSystem
+from tests.helpers.event_loops import long_on_asyncio
 from tests.node.monitoring.traces import Traces
 
 pytestmark = pytest.mark.anyio
@@ -82,7 +83,7 @@ async def test_method_sees_the_baggage_of_its_caller_and_passes_it_on(sampler: S
             assert await system.entity(Porter, "a").ask("b") == {**TENANT, "via": "a"}
 
 
-@pytest.mark.slow
+@long_on_asyncio
 async def test_baggage_travels_from_a_client_through_several_nodes() -> None:
     store, settings = MemoryStore(), Settings(traces=Traces().settings)
     async with (
@@ -156,6 +157,7 @@ async def test_span_processors_see_the_baggage() -> None:
     assert seen == dict.fromkeys(("send", "wait", "load", "process", "commit"), "t1")
 
 
+@long_on_asyncio
 @pytest.mark.parametrize(
     ("sent", "received"),
     [

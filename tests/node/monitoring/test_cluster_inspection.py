@@ -21,8 +21,6 @@ from tests.durable.entities.notebooks import Notebook
 from tests.durable.entities.test_clusters import notebooks
 from tests.wire.transport.authority import Authority
 
-pytestmark = pytest.mark.extended
-
 OPERATE = AccessSettings(client_operate=True)
 
 

@@ -5,10 +5,11 @@ import pytest
 
 from casty_trio import ApplicationError, Every, Workflow
 from casty_trio.testing import TestSystem
+from tests.helpers.event_loops import long_on_asyncio
 from tests.node.monitoring.test_jobs import SAMPLED
 from tests.web.dashboard.test_pages import browser, words
 
-pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock"), pytest.mark.extended]
+pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock"), long_on_asyncio]
 
 
 class Export(Workflow[str, None]):

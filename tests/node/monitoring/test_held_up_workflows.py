@@ -7,10 +7,11 @@ import pytest
 
 from casty_trio import Backoff, Every, Queue, Workflow, step
 from casty_trio.testing import TestSystem
+from tests.helpers.event_loops import long_on_asyncio
 from tests.node.monitoring.test_jobs import SAMPLED
 from tests.web.dashboard.test_pages import browser, words
 
-pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock"), pytest.mark.extended]
+pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]
 
 
 class Trip(Workflow[str, None]):
@@ -45,6 +46,7 @@ class Backup(Workflow[int, None], queue=Queue(limit=1, name="backups")):
         await self.ctx.child(Folder, depth, id=str(depth))
 
 
+@long_on_asyncio
 @pytest.mark.parametrize(
     ("trouble", "wait"),
     [("failing step", "attempt 2 of book"), ("slow step", "step book"), ("slow refund", "step refund"), ("bug", "a resume")],

@@ -19,8 +19,9 @@ from casty_trio.errors import ActorFailedError, AskError, RequestRefusedError, S
 from casty_trio.stores import MemoryStore
 from casty_trio.testing import TestSystem
 from tests.durable.entities.notebooks import Desk, Notebook, PageFullError, Written, open_desk
+from tests.helpers.event_loops import long_on_asyncio
 
-pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]
+pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock"), long_on_asyncio]
 
 
 class FreezingStore(MemoryStore):

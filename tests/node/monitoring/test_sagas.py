@@ -13,7 +13,7 @@ from casty_trio._cli.entity_details import entity_lines
 from casty_trio.testing import TestSystem
 from tests.web.dashboard.test_pages import browser, words
 
-pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock"), pytest.mark.extended]
+pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]
 
 
 class Trip(Workflow[None, None]):

@@ -14,6 +14,7 @@ from casty_trio import ClusteredActorSystem, Entity
 from casty_trio._cli.commands import main
 from casty_trio.stores import MemoryStore
 from casty_trio.testing import TestSystem
+from tests.helpers.event_loops import long_on_asyncio
 
 
 @dataclass
@@ -29,6 +30,7 @@ class Board(Entity[dict[Any, Any]]):
         """Its annotations allow these classes in the state."""
 
 
+@long_on_asyncio
 @pytest.mark.anyio
 @pytest.mark.usefixtures("autojump_clock")
 @pytest.mark.parametrize(
@@ -52,7 +54,6 @@ async def test_inspector_shows_a_dict_in_its_usual_form(state: dict[Any, Any], s
     assert value.json == shown
 
 
-@pytest.mark.slow
 def test_state_show_prints_a_dict_in_its_usual_form(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     path = str(tmp_path / "quiz.db")
 

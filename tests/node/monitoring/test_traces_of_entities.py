@@ -25,6 +25,7 @@ from casty_trio.settings import Settings, TraceSettings
 from casty_trio.stores import MemoryStore
 from casty_trio.testing import Simulation, TestSystem
 from tests.cluster.membership.simulated_clusters import NAME, PORT, cluster, run
+from tests.helpers.event_loops import long_on_asyncio
 from tests.node.monitoring.traces import Hook, Till, Traces
 from tests.stores.postgres import new_database
 
@@ -207,7 +208,7 @@ async def test_trace_that_is_not_sampled_has_no_spans_in_its_handlers() -> None:
     assert (traces.spans, seen) == ((), [request.get_span_context().trace_id] * 2)
 
 
-@pytest.mark.slow
+@long_on_asyncio
 async def test_queries_of_the_store_make_no_spans() -> None:
     """M2."""
 
@@ -277,7 +278,6 @@ def test_simulation_ignores_the_global_provider(monkeypatch: pytest.MonkeyPatch)
     assert not traces.spans
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("fault", ["leave", "crash"])
 def test_calls_keep_their_traces_if_their_node_goes_away(fault: str) -> None:
     """M2: the calls move with their shard, or are repeated."""

@@ -8,10 +8,11 @@ import pytest
 from casty_trio import ActorContext, Behavior, Behaviors, job
 from casty_trio.errors import StepFailedError
 from casty_trio.testing import TestSystem
+from tests.helpers.event_loops import long_on_asyncio
 from tests.node.monitoring.test_jobs import metric, problems
 from tests.web.dashboard.test_pages import addresses, browser, words
 
-pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock"), pytest.mark.extended]
+pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]
 
 
 @job(name="shop.send_mail", attempts=1)
@@ -46,6 +47,7 @@ async def test_type_is_a_problem_while_its_recent_jobs_mostly_fail(monkeypatch: 
         assert await problems(system, "failed") == []
 
 
+@long_on_asyncio
 @pytest.mark.parametrize(("failed", "completed"), [(2, 0), (3, 3)])
 async def test_few_failed_jobs_are_no_problem(failed: int, completed: int) -> None:
     async with TestSystem() as system:
@@ -65,6 +67,7 @@ def stopping(ctx: ActorContext[str]) -> Behavior[str]:
     return Behaviors.stopped()
 
 
+@long_on_asyncio
 @pytest.mark.parametrize(
     ("behavior", "role", "kinds"),
     [

@@ -15,9 +15,10 @@ from casty_trio._node.monitoring import stored_workflows
 from casty_trio.errors import RequestRefusedError, SettingsError
 from casty_trio.stores import MemoryStore
 from casty_trio.testing import TestSystem
+from tests.helpers.event_loops import long_on_asyncio
 from tests.node.monitoring.test_workflows import browser
 
-pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock"), pytest.mark.extended]
+pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock"), long_on_asyncio]
 
 
 @job(queue=Queue(name="mail", limit=9), attempts=1)

@@ -23,9 +23,10 @@ from casty_trio.errors import RequestRefusedError, StoreUnavailableError, Workfl
 from casty_trio.stores import MemoryStore
 from casty_trio.testing import TestSystem
 from casty_trio.workflows import WorkflowStatus
+from tests.helpers.event_loops import long_on_asyncio
 from tests.node.monitoring.traces import Till, Traces
 
-pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock"), pytest.mark.extended]
+pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]
 
 
 @dataclass
@@ -257,6 +258,7 @@ async def test_resume_all_raises_if_the_store_does_not_confirm(monkeypatch: pyte
                 await system.inspector.resume_all("Purchase")
 
 
+@long_on_asyncio
 @pytest.mark.parametrize("action", ["resume?id=0&", "resume-all?", "api/resume?id=0&", "api/resume-all?"])
 async def test_only_force_resumes_a_workflow_whose_code_has_changed(action: str) -> None:
     async with paused_payments(1) as (system, bank), browser(system, actions=True) as http:
@@ -442,6 +444,7 @@ class Translation(Workflow[int, None]):
         await self.ctx.step("danish.request", translate, replay_key="hello", backoff=Backoff(60, 60))
 
 
+@long_on_asyncio
 async def test_step_shows_the_usage_of_all_its_attempts_while_it_is_open_and_afterwards() -> None:
     async with TestSystem() as system:
         system.serve(Translation)

@@ -46,7 +46,6 @@ def test_buffer_saves_the_round_trips() -> None:
     simulate(scenario, seed=1)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(("contact", "streams", "size"), [("b", 16, 100_000), ("a", 200, 10_000)], ids=["relayed", "direct"])
 def test_bulk_streams_do_not_overflow_a_slow_connection(contact: str, streams: int, size: int) -> None:
     """L29: the windows of the 200 direct streams are larger than the queue of their connection."""
@@ -176,7 +175,6 @@ async def cause(fault: str, sim: Simulation, rng: random.Random, stops: dict[str
             await anyio.sleep(rng.random())
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("seed", long_after(len(FAULTS), range(10 * len(FAULTS))))
 def test_stream_is_complete_or_ends_with_an_error_in_many_seeds(seed: int) -> None:
     """L29: no generator runs twice, runs further ahead than its buffer, or outlives its reader, either."""

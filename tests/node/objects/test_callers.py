@@ -15,8 +15,9 @@ from casty_trio.errors import UsageError, WorkflowPausedError
 from casty_trio.testing import TestSystem
 from tests.actors.objects.desks import RESTART, read
 from tests.helpers.doc_tables import DOCS
+from tests.helpers.event_loops import long_on_asyncio
 
-pytestmark = [pytest.mark.anyio, pytest.mark.extended, pytest.mark.usefixtures("autojump_clock")]
+pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock"), long_on_asyncio]
 
 AMOUNTS: Topic[int] = Topic("amounts")
 SOON = Backoff(0.1, 0.1)

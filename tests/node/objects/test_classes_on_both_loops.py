@@ -148,7 +148,6 @@ async def test_strategy_restarts_only_the_failed_id() -> None:
 # --- Names ------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 async def test_each_caller_reaches_the_same_actors_by_their_classes() -> None:
     """S14."""
     async with running_cluster() as [one, two]:
@@ -259,7 +258,6 @@ async def test_inspector_refuses_a_path_without_an_actor() -> None:
             await node.inspector.entity("", "nobody")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("busy", [0, 1])
 async def test_inspector_shows_the_busy_one_of_two_actors_with_one_path(busy: int) -> None:
     has_started = anyio.Event()

@@ -12,9 +12,10 @@ from casty_trio._actors.metrics.reports import TypeReport
 from casty_trio._cli.entity_details import entity_lines
 from casty_trio._node.monitoring.problem_detection import Problem, find_problems
 from casty_trio.testing import TestSystem
+from tests.helpers.event_loops import long_on_asyncio
 from tests.web.dashboard.test_pages import browser, words
 
-pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]
+pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock"), long_on_asyncio]
 
 HANGS = "await anyio.sleep_forever()"
 

@@ -16,8 +16,6 @@ from tests.node.objects.places import HOSTED, desk_of, desk_on_leaving_node, sup
 from tests.node.objects.test_other_processes import client_of
 from tests.node.test_planned_stop_on_both_loops import node
 
-pytestmark = pytest.mark.extended
-
 
 @pytest.mark.parametrize("place", HOSTED)
 def test_leave_cancels_only_the_calls_that_outlast_the_drain_timeout(place: str, caplog: pytest.LogCaptureFixture) -> None:

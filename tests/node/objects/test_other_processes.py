@@ -378,7 +378,6 @@ anyio.run(main)
 """
 
 
-@pytest.mark.slow
 def test_two_versions_of_a_class_work_together_or_refuse_the_call(tmp_path: Path) -> None:
     """L26: a method has moved to a base class, got or lost a parameter or `reentrant`, or is new."""
     program = tmp_path / "files.py"

@@ -25,7 +25,7 @@ from casty_trio.errors import ActorFailedError, AskTimeoutError
 from tests.actors.objects.classes import Counter, Entry, TooMuchError
 from tests.cluster.membership.test_on_both_loops import running_cluster
 
-pytestmark = [pytest.mark.anyio, pytest.mark.slow]
+pytestmark = pytest.mark.anyio
 
 PLACES = ["actor", "child", "pool", "service", "singleton", "sharded"]
 CALLERS = ["its node", "another node", "client", "sync client"]

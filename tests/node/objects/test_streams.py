@@ -26,7 +26,7 @@ from casty_trio.testing import Simulation, simulate
 from tests.actors.helpers import recorder
 from tests.actors.objects.classes import Entry
 from tests.actors.objects.desks import LOG, Desk, later, outcomes, read, steps
-from tests.helpers.event_loops import only_on_asyncio
+from tests.helpers.event_loops import long_on_asyncio, only_on_asyncio
 from tests.node.objects.places import HOSTED, REMOTE, desk_at
 from tests.node.objects.test_other_processes import client_of
 from tests.node.test_planned_stop_on_both_loops import node
@@ -206,6 +206,7 @@ def source_of(client: ClusterClient) -> Source:
     return client.proxy(Source, client.service_ref("/source"), call_timeout=10)
 
 
+@long_on_asyncio
 @pytest.mark.anyio
 async def test_alias_keeps_the_type_of_the_items() -> None:
     async with serve_source() as contacts, ClusterClient(contacts, "shop") as client:

@@ -15,8 +15,6 @@ from casty_trio.stores import MemoryStore, PostgresStore
 from tests.stores.postgres import new_database, query
 from tests.stores.runs.rows import commit, empty_store, end, shared_database, start
 
-pytestmark = pytest.mark.extended
-
 BACKLOG = 1_000
 
 TAKE = Take(100, {"job": (), "sync": ("thread",)}, {"thread": 0})

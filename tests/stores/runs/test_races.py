@@ -21,7 +21,7 @@ from casty_trio._stores.sql_store import SqlStore
 from casty_trio.stores import PostgresStore
 from tests.stores.runs.rows import TAKE, add_member, commit, connected, empty_store, end, shared_database, start
 
-pytestmark = [pytest.mark.anyio, pytest.mark.slow]
+pytestmark = pytest.mark.anyio
 
 JOBS = 60
 LIMITS = {"p": QueueLimits(3, 1), "q": QueueLimits(4, 2)}

@@ -18,12 +18,10 @@ ActorSystem.ask = layer["ask"]
 """
 
 
-@pytest.mark.slow
 def test_counts_are_as_recorded() -> None:
     check_counts(count(), recorded())
 
 
-@pytest.mark.slow
 def test_planted_extra_layer_fails_and_its_functions_are_listed() -> None:
     with pytest.raises(AssertionError, match="local ask: Python calls rose") as failure:
         check_counts(count("local ask", prelude=EXTRA_LAYER), count("local ask"))

@@ -13,7 +13,6 @@ def test_decoders_accept_or_refuse_stored_inputs(target: str) -> None:
         TARGETS[target](data)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("target", TARGETS)
 def test_decoders_accept_or_refuse_seeds(target: str) -> None:
     inputs = list(seeds(target))

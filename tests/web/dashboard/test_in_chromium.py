@@ -18,7 +18,7 @@ from tests.web.dashboard.mail import run_job, send_invoice, send_reminder
 from tests.web.dashboard.nodes import TOKEN, Nodes, running_nodes
 from tests.web.dashboard.program import HOSTILE_IDS, Note
 
-pytestmark = [pytest.mark.slow, pytest.mark.servers]
+pytestmark = pytest.mark.servers
 
 PHONE = 360  # pixels
 OVERFLOW = "[...document.querySelectorAll('html, .scroll')].some(each => each.scrollWidth > each.clientWidth)"

@@ -26,7 +26,6 @@ async def start_entities(client: ClusterClient) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_each_page_loads_within_a_second_with_100_000_running_entities(tmp_path: Path) -> None:
     with running_nodes(tmp_path, 1) as node, httpx.Client(base_url=node.urls["n1"], trust_env=False) as http:

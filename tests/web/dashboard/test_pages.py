@@ -15,9 +15,10 @@ from starlette.routing import Mount
 from casty_trio import Behaviors, ClusteredActorSystem, Cron, Queue, job, web
 from casty_trio.errors import AskError
 from casty_trio.testing import TestSystem
+from tests.helpers.event_loops import long_on_asyncio
 from tests.web.dashboard.program import HOSTILE_IDS, Note
 
-pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]
+pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock"), long_on_asyncio]
 
 BASE = "http://dashboard/a/prefix/"
 PAGES = ["", "type?name=Note", "entities", "entity?type=Note&id=ann", "actors", "messages", "store", "workflows"]

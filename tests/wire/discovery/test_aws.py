@@ -17,8 +17,9 @@ from casty_trio import discovery
 from casty_trio._base.errors import DiscoveryError
 from casty_trio._wire.discovery import aws
 from casty_trio.errors import SettingsError
+from tests.helpers.event_loops import long_on_asyncio
 
-pytestmark = [pytest.mark.anyio, pytest.mark.slow]
+pytestmark = [pytest.mark.anyio, long_on_asyncio]
 
 REGION = "eu-central-1"
 THROTTLED = (

@@ -14,7 +14,7 @@ from casty_trio._base.errors import DiscoveryError
 from casty_trio.errors import SettingsError
 from tests.wire.discovery.azurite import azure_tables
 
-pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.servers]
+pytestmark = [pytest.mark.anyio, pytest.mark.servers]
 
 ONE, OTHER = ("10.0.0.1", 25_520), ("fd00::1", 25_521)
 

@@ -15,8 +15,6 @@ from casty_trio.testing import Simulation, simulate
 from tests.helpers.cancelled_nursery import fail_when_cancelled
 from tests.helpers.long_cases import long_after
 
-pytestmark = pytest.mark.extended
-
 PORT = 25_520
 SIZE = 5
 QUORUM = 3

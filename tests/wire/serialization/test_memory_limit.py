@@ -38,8 +38,6 @@ from casty_trio.stores import MemoryStore
 from casty_trio.testing import Simulation, simulate
 from tests.helpers.internals import message_counts
 
-pytestmark = pytest.mark.extended
-
 LINK = LinkSettings(max_message=300_000)
 LIMIT = LINK.max_decoded
 MAILBOX = Mailbox(max_bytes=500_000)

@@ -399,7 +399,6 @@ def test_models_of_a_client_survive_a_restart_of_the_cluster() -> None:
     simulate(scenario, 1)
 
 
-@pytest.mark.slow
 def test_package_does_not_import_pydantic() -> None:
     program = (
         "import sys, casty_trio._cli.commands; casty_trio.ClusterClient([('a', 1)], 'b'); "

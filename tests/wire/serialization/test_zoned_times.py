@@ -22,6 +22,7 @@ from casty_trio._wire.serialization.codec import Codec
 from casty_trio._wire.serialization.encoded_message import EncodedMessage
 from casty_trio.errors import DecodeError, EncodeError
 from casty_trio.testing import TestSystem
+from tests.helpers.event_loops import long_on_asyncio
 from tests.wire.serialization.class_versions import unnamed_version, version
 from tests.wire.serialization.generated_messages import FakeRef, read_ref, write_ref
 from tests.wire.serialization.stored import reloaded, state_codec
@@ -175,7 +176,7 @@ class Calendar(Entity[Tree]):
         return self.state.at
 
 
-@pytest.mark.extended
+@long_on_asyncio
 @pytest.mark.anyio
 async def test_zone_survives_a_call_a_timer_an_event_and_a_state(entity_system: TestSystem) -> None:
     system = entity_system

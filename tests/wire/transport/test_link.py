@@ -191,7 +191,6 @@ async def test_largest_message_fits_into_an_empty_queue_of_its_size() -> None:
         assert other.bodies == [bytes(4096)] * 2
 
 
-@pytest.mark.extended
 async def test_waiting_senders_get_room_in_their_order() -> None:
     async with running_links(SMALL) as (one, other), anyio.create_task_group() as senders:
         one.pipe.hold()
@@ -219,7 +218,6 @@ MOVING = [
 ]
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("kind", MOVING)
 async def test_messages_of_a_moving_shard_do_not_wait_behind_senders(kind: int) -> None:
     async with running_links(SMALL) as (one, _), anyio.create_task_group() as senders:
@@ -243,7 +241,6 @@ async def test_forwarded_messages_leave_room_for_shared_data_and_replies() -> No
         one.link.write(FrameKind.REPLY, bytes(4000))
 
 
-@pytest.mark.extended
 async def test_caller_that_has_waited_for_room_writes_several_messages_before_others_that_wait() -> None:
     async with running_links(SMALL) as (one, other), anyio.create_task_group() as tasks:
         one.pipe.hold()

@@ -256,7 +256,6 @@ async def test_other_version_is_refused(matrix: dict[str, Case], anyio_backend_n
     assert b"version" in replies
 
 
-@pytest.mark.extended
 @pytest.mark.anyio
 @pytest.mark.parametrize("secret", [SECRET, None])
 async def test_replayed_handshake_is_refused_if_there_is_a_secret(

@@ -43,7 +43,6 @@ def client_tls(ca: Authority) -> Config:
     return load_config(ca, "casty://shop/client/web", "client")
 
 
-@pytest.mark.slow
 @pytest.mark.anyio
 async def test_client_with_certificate_and_secret_is_served(
     node_tls: Config, client_tls: Config, anyio_backend_name: str

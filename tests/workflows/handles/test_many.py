@@ -19,8 +19,9 @@ from casty_trio.errors import (
 )
 from casty_trio.testing import ActorFailures, TestSystem
 from casty_trio.workflows import FoundWorkflows
+from tests.helpers.event_loops import long_on_asyncio
 
-pytestmark = [pytest.mark.anyio, pytest.mark.extended]
+pytestmark = pytest.mark.anyio
 
 DAY = 86_400
 
@@ -89,6 +90,7 @@ async def test_batch_keeps_its_order_and_the_options_of_its_items(node: TestSyst
     assert await delivered(node) == ["c", "a", "b"]
 
 
+@long_on_asyncio
 @pytest.mark.parametrize(
     ("rest", "problem"),
     [
@@ -230,6 +232,7 @@ async def test_actions_change_only_matches_with_a_status_that_fits(node: TestSys
     assert (await found.resume(), await found.retry(), await found.cancel(force=True)) == (1, 1, 3)
 
 
+@long_on_asyncio
 @pytest.mark.parametrize(
     "filters",
     [

@@ -211,7 +211,6 @@ def observe(case: Case, caplog: pytest.LogCaptureFixture) -> Observations:
 
 
 @pytest.mark.parametrize("name", CASES)
-@pytest.mark.extended
 def test_job_is_the_same_without_its_fast_path(
     name: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

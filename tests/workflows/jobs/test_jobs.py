@@ -280,7 +280,6 @@ async def test_retried_method_of_an_entity_starts_each_job_once(node: TestSystem
     assert await stored_orders(node) == [1, 2]
 
 
-@pytest.mark.extended
 def test_children_and_starts_of_run_survive_each_crash() -> None:
     class Billing(Workflow[None, list[str]]):
         async def run(self, _: None) -> list[str]:
@@ -322,7 +321,6 @@ async def test_schedule_passes_the_defaults_or_its_arguments(autojump_clock: Moc
     assert users == {"all", "ann"}
 
 
-@pytest.mark.extended
 async def test_outbox_starts_the_jobs_of_a_committed_transaction(node: TestSystem, tmp_path: Path) -> None:
     outbox = Outbox(tmp_path / "shop.db")
 
@@ -357,7 +355,6 @@ async def test_job_fails_after_its_last_attempt(node: TestSystem, options: dict[
     assert await handle.status() == status
 
 
-@pytest.mark.extended
 async def test_job_outlasts_a_long_outage_by_default(node: TestSystem) -> None:
     @job
     async def patient() -> None:
@@ -384,7 +381,6 @@ async def test_cancelled_job_with_one_attempt_has_not_failed(autojump_clock: Moc
     assert await handle.status() == "cancelled"
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("fault", ["crash", "stop"])
 def test_interrupted_job_with_one_attempt_fails_and_waits_for_retry(fault: str) -> None:
     """F14"""
@@ -425,7 +421,6 @@ async def test_queued_job_pauses_instead_of_losing_an_argument(node: TestSystem)
         await handle.result()
 
 
-@pytest.mark.slow
 def test_workflows_check_decodes_the_arguments_of_queued_jobs(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     store = str(tmp_path / "shop.db")
 

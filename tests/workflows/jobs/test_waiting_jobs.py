@@ -20,11 +20,10 @@ from casty_trio.testing import Simulation
 from casty_trio.testing._worker_control import poll_store
 from tests.cluster.membership.simulated_clusters import run
 from tests.helpers.internals import services_of
+from tests.helpers.long_cases import long_after
 from tests.stores.postgres import new_database
 from tests.workflows.jobs.bottlenecks import JOBS
 from tests.workflows.worker.chores import crash_and_restart, eventually, workers
-
-pytestmark = pytest.mark.extended
 
 
 def settings_for(bottleneck: str) -> WorkflowSettings:
@@ -144,7 +143,6 @@ TABLE = [
 ]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("store", "backend"), [("sqlite", "trio"), ("postgres", "asyncio")])
 @pytest.mark.parametrize(("bottleneck", "control"), TABLE)
 def test_control_reaches_the_waiting_jobs(bottleneck: str, control: Any, store: str, backend: str, tmp_path: Path) -> None:
@@ -177,8 +175,7 @@ def test_kill_fails_no_waiting_job_with_one_attempt(bottleneck: str, tmp_path: P
     assert sorted((tmp_path / "starts").read_text()) == [*"#abc"]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("store", "backend"), [("sqlite", "trio"), ("postgres", "asyncio")])
+@pytest.mark.parametrize(("store", "backend"), long_after(1, [("postgres", "asyncio"), ("sqlite", "trio")]))
 def test_killed_process_fails_no_job_that_waits_for_a_thread_or_a_process(store: str, backend: str, tmp_path: Path) -> None:
     """J17"""
     url = new_database() if store == "postgres" else str(tmp_path / "store.db")
@@ -308,7 +305,6 @@ def test_jobs_of_an_exhausted_rate_leave_their_queue_to_other_types() -> None:
     run(scenario)
 
 
-@pytest.mark.slow
 @pytest.mark.anyio
 async def test_urgent_jobs_keep_their_thread_while_they_wait_for_permits() -> None:
     """J17"""

@@ -19,7 +19,7 @@ from casty_trio.workflows import add_middleware
 from tests.helpers.real_processes import is_running, until
 from tests.workflows.processes import risky
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")]
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 
 JOBS: list[Any] = [risky.fail, risky.process_id, risky.third_time, risky.wait_for_file, risky.hold_gil, risky.overrun]
 

@@ -60,7 +60,6 @@ async def test_mistake_pauses_the_workflow(
         await entity_system.workflow(risky.Report, "a").result()
 
 
-@pytest.mark.extended
 def test_workflow_can_be_checked() -> None:
     async def scenario(system: CrashingSystem) -> None:
         system.serve(risky.Report)

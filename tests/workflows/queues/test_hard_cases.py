@@ -15,7 +15,7 @@ from casty_trio.testing import CrashingSystem, Simulation, TestSystem, check_wor
 from tests.helpers.event_loops import long_on_asyncio
 from tests.workflows.queues.workshop import Finish, Records, Workshop, open_workshop, task_class
 
-pytestmark = [pytest.mark.anyio, pytest.mark.extended]
+pytestmark = pytest.mark.anyio
 
 IN_ORDER = Queue(limit_per_key=1)
 NAMES = list("abcdef")

@@ -44,7 +44,6 @@ async def test_full_key_holds_up_no_other_key(node: TestSystem) -> None:
     assert sorted(shop.started) == ["a1", "a2", "b1"]
 
 
-@pytest.mark.extended
 async def test_workflow_keeps_its_place_while_it_is_not_in_memory(node: TestSystem) -> None:
     """J1"""
     shop = Workshop(node, Queue(limit=1))
@@ -204,7 +203,6 @@ async def test_told_start_of_an_existing_workflow_takes_no_place(node: TestSyste
 # --- Delays -----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("queue", [None, Queue(limit=1)])
 @pytest.mark.parametrize("delay", [60, timedelta(minutes=1)])
 async def test_delayed_workflow_runs_after_its_delay(node: TestSystem, queue: Queue | None, delay: Any) -> None:
@@ -259,7 +257,6 @@ async def test_lower_limit_applies_to_the_next_workflows(node: TestSystem) -> No
     assert shop.started[-1] == "a3"
 
 
-@pytest.mark.extended
 async def test_higher_limit_for_keys_admits_the_workflows_of_all_keys(node: TestSystem) -> None:
     shop, count = Workshop(node, Queue(limit_per_key=1)), 105
     for key in map(str, range(count)):
@@ -330,7 +327,6 @@ async def test_two_definitions_of_one_queue_are_refused(node: TestSystem) -> Non
         node.serve(task_class(Queue(limit=2, name="shared"), "Other"), Records())
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     ("queue", "options", "error", "text"),
     [

@@ -22,8 +22,6 @@ from tests.helpers.real_processes import until
 from tests.stores.postgres import postgres_server, query
 from tests.workflows.releases.shop import PLACES, RESULTS, RUNS, Shop, fields_of
 
-pytestmark = pytest.mark.slow
-
 
 class Change(NamedTuple):
     before: str
@@ -56,7 +54,7 @@ def server() -> Iterator[Any]:
         yield server
 
 
-@pytest.fixture(params=["sqlite", "postgres"])
+@pytest.fixture(params=["sqlite", pytest.param("postgres", marks=pytest.mark.long)])
 def store(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     if request.param == "sqlite":
         return str(tmp_path / "shop.db")

@@ -13,8 +13,6 @@ from casty_trio.errors import WorkflowPausedError
 from casty_trio.testing import TestSystem
 from tests.workflows.releases.test_places import server as server, store as store
 
-pytestmark = pytest.mark.slow
-
 USES = ("step", "call", "child", "start", "job", "send", "result", "error", "state")
 LARGE = 10_000  # the journal has only a hash of such arguments, which no upcaster can convert
 SAME_VALUES = ("added", "stricter", "moved")

@@ -11,6 +11,7 @@ import pytest
 from casty_trio import Entity, Queue, Workflow, job, message, step
 from casty_trio.errors import WorkflowPausedError
 from casty_trio.testing import ActorFailures, TestSystem
+from tests.helpers.event_loops import long_on_asyncio
 from tests.workflows.releases.shop import order_class
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]
@@ -145,6 +146,7 @@ async def test_retry_does_not_validate_its_argument_again(is_job: bool) -> None:
         assert await system.workflow(cls, "a").result() == 2
 
 
+@long_on_asyncio
 @pytest.mark.parametrize(("kind", "outcome"), [(str, "plan='gold'"), (int, "Profile.plan does not allow the extra value")])
 async def test_new_field_takes_the_extra_value_of_its_name(actor_failures: ActorFailures, kind: type, outcome: str) -> None:
     def profile(**fields: Any) -> Any:
@@ -172,6 +174,7 @@ class Bill:
     payment: Payment
 
 
+@long_on_asyncio
 @pytest.mark.parametrize(
     ("annotation", "value"),
     [(Payment, Card(5)), (Payment | None, Card(5)), (list[Payment], [Payment(), Card(5)]), (Bill, Bill(Card(5)))],

@@ -15,7 +15,7 @@ from casty_trio.testing import ScenarioSystem, Simulation, TestSystem, check_wor
 from tests.cluster.membership.simulated_clusters import Cluster, cluster, run
 from tests.workflows.schedules.jobs import DAY, HOUR, MINUTE, Digest, Report, Runs, go_to, node_after, release
 
-pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock"), pytest.mark.extended]
+pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]
 
 OLD, NEW = Cron("0 2 * * *"), Cron("0 5 * * *")
 

@@ -13,8 +13,6 @@ from casty_trio import Cron, SyncClient
 from casty_trio.errors import AskError, LinkError, StepFailedError, UnknownScheduleError
 from tests.workflows.schedules.ticking_node import HALF_SECOND, Beat, Times, never_repeated, repeated
 
-pytestmark = pytest.mark.slow
-
 
 @contextmanager
 def node(store: str, loop: str) -> Generator[None]:

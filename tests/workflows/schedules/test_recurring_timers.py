@@ -98,7 +98,6 @@ async def test_daily_timer_keeps_its_local_time_when_summer_time_starts(entity_s
     assert list(map(str, calls.planned)) == ["2061-03-26 09:00:00+01:00", "2061-03-27 09:00:00+02:00"]
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     "action", [failing(OSError()), failing(RefusedError()), lambda _: anyio.sleep_forever()], ids=["bug", "refusal", "hang"]
 )
@@ -144,7 +143,6 @@ async def test_failed_call_does_not_hold_back_the_next_time(
     await sweeper.cancel()
 
 
-@pytest.mark.extended
 def test_method_that_ends_its_node_does_not_end_its_timer() -> None:
     """J6."""
 

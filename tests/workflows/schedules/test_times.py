@@ -88,7 +88,6 @@ def test_next_time_is_the_same_from_wherever_it_is_searched(zone: str, change: i
     assert cron.next_after(start).timestamp() == expected.timestamp()
 
 
-@pytest.mark.extended
 @settings(max_examples=max(1, settings().max_examples // 4))
 @given(zone=st.sampled_from(ZONES), change=changes, early=before, hour=hours.map(str) | st.just("*"), minute=minutes)
 def test_week_of_downtime_causes_one_run(zone: str, change: int, early: timedelta, hour: str, minute: int) -> None:

@@ -11,12 +11,12 @@ from casty_trio import Backoff, Queue, RetryAfter, Workflow, step
 from casty_trio.errors import WorkflowPausedError
 from casty_trio.settings import WorkflowSettings
 from casty_trio.testing import TestSystem
+from tests.helpers.event_loops import long_on_asyncio
 from tests.workflows.worker.chores import Chores, eventually
 
-pytestmark = [pytest.mark.anyio, pytest.mark.extended]
+pytestmark = [pytest.mark.anyio, long_on_asyncio]
 
 
-@pytest.mark.slow
 async def test_queues_take_turns_at_the_threads() -> None:
     """F15"""
     may_end = threading.Event()

@@ -17,9 +17,10 @@ from sentry_sdk.integrations.logging import LoggingIntegration
 from casty_trio import ApplicationError, Queue, Workflow, step
 from casty_trio.errors import StepFailedError
 from casty_trio.testing import TestSystem
+from tests.helpers.event_loops import long_on_asyncio
 from tests.workflows.office import DeclinedError, Job, Office, Script, decline, fail, wait_for_approval
 
-pytestmark = [pytest.mark.anyio, pytest.mark.extended]
+pytestmark = [pytest.mark.anyio, long_on_asyncio]
 
 TOKEN = "tiger".upper()  # Sentry sends lines of this file, so none may contain it
 

@@ -18,7 +18,7 @@ from casty_trio.settings import WorkflowSettings
 from casty_trio.testing import TestSystem
 from tests.workflows.worker.chores import eventually
 
-pytestmark = [pytest.mark.anyio, pytest.mark.slow]
+pytestmark = pytest.mark.anyio
 
 SHORT = 0.05
 

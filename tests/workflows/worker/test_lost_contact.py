@@ -16,8 +16,6 @@ from casty_trio.testing import Simulation
 from tests.cluster.membership.simulated_clusters import NAME, run
 from tests.workflows.worker.chores import Chores, add_node, crash_and_restart, eventually, workers
 
-pytestmark = pytest.mark.extended
-
 
 def start_worker(system: ClusteredActorSystem) -> None:
     """Serve any type in the task of the simulated host. Otherwise, ``lose_store`` would not affect the worker."""

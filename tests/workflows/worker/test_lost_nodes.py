@@ -21,8 +21,6 @@ from casty_trio.testing import Simulation
 from tests.cluster.membership.simulated_clusters import run
 from tests.workflows.worker.chores import Chores, add_node, eventually, restart, workers
 
-pytestmark = pytest.mark.extended
-
 
 def test_workflows_of_a_lost_node_continue_with_their_places_and_attempts() -> None:
     """F14, F15"""

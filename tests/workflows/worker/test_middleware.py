@@ -19,9 +19,10 @@ from casty_trio import ClusteredActorSystem, SyncClient, Workflow, step
 from casty_trio.errors import InvalidCallError, SettingsError, StepFailedError, UnknownWorkflowError
 from casty_trio.sql import Outbox
 from casty_trio.workflows import StepAttempt, add_middleware
+from tests.helpers.event_loops import long_on_asyncio
 from tests.workflows.office import DeclinedError, Job, Office, fail, hang
 
-pytestmark = [pytest.mark.anyio, pytest.mark.extended]
+pytestmark = pytest.mark.anyio
 
 Add: TypeAlias = Callable[..., object]
 
@@ -65,6 +66,7 @@ async def test_middleware_surrounds_each_attempt_in_the_order_of_adding(office: 
     assert seen == [(name, attempt) for attempt in attempts for name in ("outer", "inner")]
 
 
+@long_on_asyncio
 @pytest.mark.parametrize("way", ["step", "lambda", "child", "independent", "from a step"])
 async def test_values_are_carried_from_the_start(office: Office, add: Add, way: str) -> None:
     async def independent(job: Job) -> Any:
@@ -83,6 +85,7 @@ async def test_values_are_carried_from_the_start(office: Office, add: Add, way: 
     assert await office.run(office.plan.scripts[way], read=read_tenant, start=independent) == "acme"
 
 
+@long_on_asyncio
 @pytest.mark.parametrize("error", [KeyError, SystemExit])
 @pytest.mark.parametrize("where", ["entry", "exit"])
 async def test_error_of_middleware_fails_one_attempt(
@@ -114,6 +117,7 @@ async def test_middleware_cannot_suppress_a_cancellation(office: Office, add: Ad
     await office.wait_until_cancelled()
 
 
+@long_on_asyncio
 async def test_middleware_can_replace_the_error_of_a_time_limit(office: Office, add: Add) -> None:
     @contextmanager
     def give_up(_: StepAttempt) -> Iterator[None]:
@@ -127,6 +131,7 @@ async def test_middleware_can_replace_the_error_of_a_time_limit(office: Office, 
         await office.run(lambda job: job.act("a"), a=hang)
 
 
+@long_on_asyncio
 @pytest.mark.parametrize("values", [None, {"tenant": 7}, {"tenant": "x" * 9_000}], ids=["none", "number", "large"])
 async def test_nothing_starts_with_values_that_cannot_be_carried(office: Office, add: Add, values: object) -> None:
     add(as_tenant, carry=lambda: values)
@@ -158,7 +163,6 @@ class Blocking(Workflow[None, str]):
         return await self.read()
 
 
-@pytest.mark.slow
 async def test_values_get_from_the_thread_of_the_caller_to_that_of_the_step(tmp_path: Path, add: Add) -> None:
     store = tmp_path / "shop.db"
 

@@ -16,8 +16,6 @@ from casty_trio.errors import AwaitedWorkflowCancelledError, WorkflowPausedError
 from casty_trio.stores import PostgresStore, SqliteStore
 from tests.stores.postgres import new_database
 
-pytestmark = pytest.mark.slow
-
 DAMAGE = {
     "short journal row": "UPDATE casty_journal SET entries = substr(entries, 1, 9) WHERE position = 1",
     "missing journal row": "DELETE FROM casty_journal WHERE position = 2",

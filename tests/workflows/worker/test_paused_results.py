@@ -10,6 +10,7 @@ from casty_trio._stores.runs.records import WorkerRow
 from casty_trio._stores.sql_runs import SqlRuns
 from casty_trio.errors import WorkflowPausedError
 from casty_trio.testing import Simulation, TestSystem, simulate
+from tests.helpers.event_loops import long_on_asyncio
 from tests.workflows.worker.chores import workers
 
 
@@ -45,6 +46,7 @@ def test_result_waits_for_the_nodes_that_have_not_tried(caller: str, old_nodes: 
     simulate(scenario, 1)
 
 
+@long_on_asyncio
 @pytest.mark.anyio
 @pytest.mark.parametrize(
     ("other", "seconds"),

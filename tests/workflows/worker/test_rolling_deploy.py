@@ -13,6 +13,7 @@ import pytest
 from casty_trio import (
     ClusterClient,
 )
+from tests.helpers.event_loops import long_on_asyncio
 from tests.workflows.worker.chores import eventually
 from tests.workflows.worker.slow_job import SlowJob
 
@@ -67,7 +68,7 @@ async def exit_code(node: subprocess.Popen[bytes], within: float = 120) -> int:
 
 
 @pytest.mark.timeout(240)
-@pytest.mark.parametrize("seconds", [pytest.param(0.0, marks=pytest.mark.slow), pytest.param(60.0, marks=pytest.mark.long)])
+@pytest.mark.parametrize("seconds", [0.0, pytest.param(60.0, marks=pytest.mark.long)])
 async def test_rolling_deploy_runs_each_step_once(deployment: Deployment, seconds: float) -> None:
     """F13"""
     names = list("abcdefgh")
@@ -90,7 +91,7 @@ async def test_rolling_deploy_runs_each_step_once(deployment: Deployment, second
     assert deployment.started() == names
 
 
-@pytest.mark.slow
+@long_on_asyncio
 @pytest.mark.parametrize("way", ["--stop-timeout", "second Ctrl-C"])
 async def test_thread_that_never_ends_does_not_keep_the_process(deployment: Deployment, loop_name: str, way: str) -> None:
     node = deployment.start("--loop", loop_name, *([way, "0.1"] if way == "--stop-timeout" else []))

@@ -13,7 +13,7 @@ from casty_trio.errors import CastyError
 from casty_trio.testing import TestSystem
 from tests.node.monitoring.traces import Traces
 
-pytestmark = [pytest.mark.anyio, pytest.mark.extended]
+pytestmark = pytest.mark.anyio
 
 WORD = "tiger".upper()
 TOKEN = f"{WORD}/+ \n{WORD}"

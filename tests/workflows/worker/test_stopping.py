@@ -16,9 +16,8 @@ from casty_trio import (
 from casty_trio.settings import WorkflowSettings
 from casty_trio.testing import Simulation, TestSystem
 from tests.cluster.membership.simulated_clusters import run
+from tests.helpers.event_loops import long_on_asyncio
 from tests.workflows.worker.chores import Chores, Tally, add_node, crash_and_restart, restart, workers
-
-pytestmark = pytest.mark.extended
 
 
 def test_stopping_node_finishes_its_step_and_starts_no_other() -> None:
@@ -138,6 +137,7 @@ def test_node_that_has_lost_its_store_stops_in_time() -> None:
     run(scenario)
 
 
+@long_on_asyncio
 @pytest.mark.anyio
 @pytest.mark.parametrize(("seconds", "expected"), [(0, 0), (4, 4), (200, 7)])
 async def test_block_ends_with_its_last_step_or_at_the_stop_timeout(

@@ -17,9 +17,8 @@ from casty_trio.errors import WorkflowPausedError
 from casty_trio.settings import WorkflowSettings
 from casty_trio.testing import Simulation, TestSystem
 from tests.cluster.membership.simulated_clusters import run
+from tests.helpers.event_loops import long_on_asyncio
 from tests.workflows.worker.chores import Chores, eventually, workers
-
-pytestmark = pytest.mark.extended
 
 one_slot = pytest.mark.parametrize(
     ("options", "max_steps"), [({"limit_per_node": 1}, 500), ({}, 1)], ids=["limit_per_node", "max_steps"]
@@ -62,6 +61,7 @@ def test_node_that_joins_shares_a_burst(options: dict[str, Any], max_steps: int)
     run(scenario)
 
 
+@long_on_asyncio
 @pytest.mark.anyio
 async def test_backlog_of_a_full_step_holds_up_no_other_type(node: TestSystem) -> None:
     """F15"""

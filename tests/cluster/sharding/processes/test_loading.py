@@ -57,7 +57,6 @@ def request(number: int) -> MessageFactory:
     return lambda reply_to: ShardEnvelope(f"user-{number % 100}", Echo(number, 0.02, reply_to))
 
 
-@pytest.mark.slow
 @pytest.mark.long
 async def test_no_ask_fails_while_slow_starting_processes_restart() -> None:
     """S2, C8, K4: also for clients whose contact is the restarting node."""

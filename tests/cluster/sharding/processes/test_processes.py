@@ -21,7 +21,6 @@ QUICK = Limits(
 )
 
 
-@pytest.mark.slow
 @pytest.mark.long
 async def test_entities_survive_a_rolling_restart_and_a_crash() -> None:
     """S2, S3: no ask fails in the restart, and all entities reply soon after the crash."""
