@@ -1,6 +1,6 @@
 """The search for threads depends on Python's private `_WorkItem`.
 
-This file is not in ``event_loop/``, because the short matrix leaves that folder out, and each Python has to run the test.
+So each Python has to run the test, and `INTERPRETER_PATHS` in noxfile.py lists this file.
 """
 
 import asyncio
