@@ -42,15 +42,18 @@ def programs() -> Iterator[Path]:
             yield path
 
 
-@pytest.mark.parametrize(
-    ("program", "loop"),
-    [
-        pytest.param(program, loop, id=f"{program.relative_to(EXAMPLES)}-{loop}")
-        for program in programs()
-        for loop, excluded in [("trio", ONLY_ASYNCIO), ("asyncio", ONLY_TRIO)]
-        if program not in excluded
-    ],
-)
+def runs() -> Iterator[object]:
+    """Each program on each event loop that it supports. A second run, on asyncio, is `long`."""
+    for program in programs():
+        name = program.relative_to(EXAMPLES)
+        if program not in ONLY_ASYNCIO:
+            yield pytest.param(program, "trio", id=f"{name}-trio")
+        if program not in ONLY_TRIO:
+            marks = [] if program in ONLY_ASYNCIO else [pytest.mark.long]
+            yield pytest.param(program, "asyncio", id=f"{name}-asyncio", marks=marks)
+
+
+@pytest.mark.parametrize(("program", "loop"), list(runs()))
 def test_example_prints_the_expected_output(program: Path, loop: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CASTY_LOOP", loop)
     expected = program.with_suffix(".out")
