@@ -25,6 +25,7 @@ from tests.helpers.fault_plans.plan import Plan
 from tests.helpers.fault_plans.runner import run_plan
 from tests.helpers.run_results import describe_failure, keep, read, silence
 from tests.sim.clustered import clustered
+from tests.sim.turns import turns_in_odd_seeds
 
 PAGE: Final = DOCS / "reference/reliability.md"
 START: Final = "<!-- planned: written by python -m tests.sim.planned --update-docs, not by hand -->"
@@ -168,7 +169,8 @@ def _run(options: argparse.Namespace) -> int:
         if time.monotonic() > end or len(total.failed) >= options.failures:
             break
         if seed not in done:
-            line = run_seed(seed)
+            with turns_in_odd_seeds(seed):
+                line = run_seed(seed)
             total.add(line)
             keep(options.results, line)
             if line["failure"] is not None:

@@ -4,7 +4,7 @@
     python -m tests.sim.swarm --seconds 60                        (as many seeds as CI can run in its time)
 
 Each finished seed is a line of JSON in the results and is not run again. Every 50th seed is run twice and must give the
-same digest. The output ends with the totals of all lines.
+same digest. In odd seeds, shards move in turn, as on a node with many actors. The output ends with the totals of all lines.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from tests.helpers.fault_plans.plan import Swarm
 from tests.helpers.fault_plans.runner import Report, Setup, run_plan
 from tests.helpers.run_results import describe_failure, keep, read, silence
 from tests.sim.hand_offs import HAND_OFFS, kind_of
+from tests.sim.turns import turns_in_odd_seeds
 
 PAGE = DOCS / "reference/reliability.md"
 START = "<!-- simulation: written by python -m tests.sim.swarm --update-docs, not by hand -->"
@@ -178,7 +179,8 @@ def run_slice(options: argparse.Namespace) -> int:
         if time.monotonic() > end or len(total.failed) >= options.failures:
             break
         if seed not in done:
-            line = run_seed(setup, swarm, seed)
+            with turns_in_odd_seeds(seed):
+                line = run_seed(setup, swarm, seed)
             total.add(line)
             keep(options.results, line)
             if line["failure"] is not None:

@@ -136,6 +136,12 @@ class Watchdog:
             self._recorder.record_blocking(attempt)
 
     def _log(self, seconds: float, where: str) -> None:
+        # A collection starts in whichever code creates an object next, so that code is not at fault.
+        if (collection := self._runtime.gc_pauses.explain(seconds)) is not None:
+            self._logged = self._pinged_at, "", "the garbage collector"
+            self._runtime.log.warning("the event loop has been blocked for %.1f s: %s", seconds, collection)
+            return
+
         # If the checks found several actors, each one took a part of the time, and the warning names none of them.
         path = self._paths[0] if len(set(self._paths)) == 1 else ""
         self._logged = self._pinged_at, path, where

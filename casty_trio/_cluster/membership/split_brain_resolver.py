@@ -132,8 +132,8 @@ class SplitBrainResolver:
         """Handle a pause of this process of ``seconds``: postpone downing, and check that this node is still a member."""
         if seconds >= SHORT_PAUSE:
             text = "this process was blocked or had no CPU time for %.1f s, so it does not judge other nodes for now"
-            text += ". If a job or a step holds the GIL, give it process=True"
-            self._node.throttled_log.warning(("late",), text, seconds)
+            cause = self._runtime.gc_pauses.explain(seconds) or "if a job or a step holds the GIL, give it process=True"
+            self._node.throttled_log.warning(("late",), f"{text}: %s", seconds, cause)
         self._downing.restart_wait(now)
         self._drop_outdated_suspects(now)
         self._start_check(now)  # this node may have been removed

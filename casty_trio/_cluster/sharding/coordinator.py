@@ -834,19 +834,25 @@ class ShardCoordinator:
     def _send_assignments(self) -> None:
         """Send each region all shard assignments that it has not confirmed yet.
 
-        A region is skipped if nothing has changed since the last message to it. Besides new assignments, a change of the
-        members counts, and so does the start or end of a rebalance.
+        A region gets new assignments when it has confirmed the last ones, or at the retry. Otherwise, each step of each move
+        would repeat all unconfirmed assignments, and the bytes would grow with the square of the moving shards.
+
+        All regions get a message immediately when the members change, when a rebalance starts or ends, and when the last
+        move ends. The same holds for the last move away from this node, which may leave while other shards still move.
         """
         regions = tuple(self._regions)
         others = tuple(uid for uid in self._members if uid not in self._regions)
         has_hosts = bool(self._possible_hosts)
         all_acked = all(region.acked >= self._number for region in self._regions.values())
         settled = max(member.up_number for member in self._members.values()) if self._stability.is_final and all_acked else 0
-        status = regions, has_hosts, settled, others
+        has_own_moves = any(self.assignments[shard].owner == self._me for shard in self._pending)
+        status = regions, has_hosts, settled, others, bool(self._pending), has_own_moves
         changed = status != self._sent_status
         self._sent_status = status
+
         for uid, region in self._regions.items():
-            if region.sent < self._number or changed:
+            has_confirmed = region.sent <= region.acked
+            if changed or (has_confirmed and region.sent < self._number):
                 region.sent = self._number
                 message = ShardAssignments(
                     self.term,

@@ -9,6 +9,7 @@ import anyio
 
 from casty_trio._actors.cell import ActorCell
 from casty_trio._base.event_loop import current_time, open_nursery
+from casty_trio._cluster.sharding.move_queue import MAX_MOVING
 from casty_trio._cluster.sharding.node_context import NodeContext
 from casty_trio._cluster.sharding.region import Region, wait_shards_moved
 
@@ -67,10 +68,9 @@ class ShardHandOver:
         """
         self.stop_hosting(until)
         started = current_time()
+        actors_before = self._count_actors()
         await wait_shards_moved(self._node, self._running(), until)
-        if late := [repr(region.shard_type) for region in self._running() if region.must_hand_off]:
-            text = "the shards of %s have not moved in time, so messages to them may be lost: raise %s"
-            self._node.cluster_log.warning(text, ", ".join(late), "ShardingSettings.leave_timeout")
+        self._warn_about_late_shards(actors_before)
         async with open_nursery() as nursery:
             nursery.start_soon(self._fail_abandoned_asks)
             await before_stop()
@@ -78,6 +78,23 @@ class ShardHandOver:
             await self._finish_entities()
             await self._stop_entities()
             nursery.cancel_scope.cancel()
+
+    def _count_actors(self) -> int:
+        return sum(len(region.entities.targets) for region in self._running())
+
+    def _warn_about_late_shards(self, actors_before: int) -> None:
+        late = [region for region in self._running() if region.must_hand_off]
+        if not late:
+            return
+        names = ", ".join(repr(region.shard_type) for region in late)
+        text = "the shards of %s have not moved in time, so messages to them may be lost: raise %s"
+        advice = "ShardingSettings.leave_timeout"
+
+        # A few actors stop quickly, so their shards are late for another reason, such as an unreachable member.
+        if actors_before > MAX_MOVING:
+            advice += f", or passivate idle actors. This node had {actors_before} sharded actors"
+            advice += f", and {self._count_actors()} have not stopped yet"
+        self._node.cluster_log.warning(text, names, advice)
 
     async def _wait_for_tasks(self, started: float, until: float) -> None:
         """Wait for the entities' background tasks that were running at the time ``started``, up to the time ``until``."""

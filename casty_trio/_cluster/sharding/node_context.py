@@ -22,6 +22,7 @@ from casty_trio._cluster.remote.node import Node
 from casty_trio._cluster.sharding.coordinator import can_host
 from casty_trio._cluster.sharding.entity_queries import ShardQueries
 from casty_trio._cluster.sharding.messages import AssignmentsAck, RegionMessage, ShardTypeMessage
+from casty_trio._cluster.sharding.move_queue import MoveQueue
 from casty_trio._cluster.sharding.send_windows import SendWindows
 from casty_trio._wire.transport import messages as wire
 from casty_trio._wire.transport.frames import FrameKind
@@ -47,6 +48,7 @@ class NodeContext:
         members: the members by uid, oldest first; empty while this node is no member.
         senders: tasks that wait for room to send a message.
         send_windows: the credit of this node for messages to entities.
+        move_queue: the shards that wait for their turn to move.
         sent_to_self: messages between a coordinator and a region that are both on this node. `notify` handles them.
         routes_changed: whether a shard has another owner since clients were last informed.
         durable_types: the types whose entities are durable. The node that starts the first one informs all members.
@@ -74,6 +76,7 @@ class NodeContext:
         self.members: dict[int, Member] = {}
         self.senders: dict[object, ActorTask | None] = {}
         self.send_windows: SendWindows = SendWindows()
+        self.move_queue: MoveQueue = MoveQueue(self.now, self._is_busy)
         self.sent_to_self: EffectQueue[tuple[str, RegionMessage]] = EffectQueue(
             lambda sent: receive(self.runtime.uid, *sent)
         )
@@ -89,6 +92,10 @@ class NodeContext:
     def now(self) -> float:
         """The time of the node's clock, by which deadlines of sharding are set."""
         return self.runtime.env.now()
+
+    def _is_busy(self) -> bool:
+        gate = self.runtime.gate
+        return gate is not None and gate.has_queue
 
     # --- Members ------------------------------------------------------------------------------------------------------
 

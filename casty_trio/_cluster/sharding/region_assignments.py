@@ -6,7 +6,8 @@ each method returns (`Region._perform_one`). The machine does no input or output
 How a shard moves from node A to node B (`coordinator` describes the same from its side):
 
 1. A receives the assignment PREPARING, and brings the entities to rest (`PrepareShard`, followed by `on_prepared` or
-   `postpone_move`). All regions go on sending messages to A. A shard without entities skips this step.
+   `postpone_move`). All regions go on sending messages to A. A shard without entities skips this step. If A has many
+   entities, the shard first waits for its turn (`move_queue`).
 2. Every region receives the assignment MOVING. It closes its route (`_close_route`), so that `ShardRouter` holds new
    messages, and sends a flush marker to A, on the connection that its earlier messages took (`SendFlushMarker`).
 3. When A has the markers of all regions, no message for the shard is on its way any more. A stops the entities

@@ -378,10 +378,11 @@ class ShardingService:
     # --- Time ---------------------------------------------------------------------------------------------------------
 
     def _next_wakeup(self) -> float:
-        times = [region.next_wakeup for region in self._regions.values()]
+        times = [self._node.move_queue.next_wakeup]
+        times += [region.next_wakeup for region in self._regions.values()]
         times += [coordinator.machine.next_wakeup for coordinator in self._coordinators.by_type.values()]
         times += [self._inform_clients_at] if self._node.routes_changed else []
-        return min(times, default=math.inf)
+        return min(times)
 
     def _tick(self) -> None:
         now = self._node.now()
@@ -391,6 +392,8 @@ class ShardingService:
             if region.is_unknown and region.next_wakeup == math.inf:  # no message waits any more
                 del self._regions[name]
                 region.on_end()
+        if self._node.move_queue.next_wakeup <= now:
+            self._node.move_queue.tick(now)
         for coordinator in list(self._coordinators.by_type.values()):
             if coordinator.machine.next_wakeup <= now:
                 coordinator.tick(now)

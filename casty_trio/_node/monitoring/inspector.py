@@ -19,6 +19,7 @@ from casty_trio._node.monitoring.inspector_results import (
     History,
     NetworkDetail,
     QueueList,
+    RunningEntities,
     ScheduleList,
     StoreDetail,
     Top,
@@ -95,6 +96,30 @@ class Inspector:
         """
         _check_entity("path" if type == "" else type, id)
         return await self._ask(requests.GetEntity(type, id), EntityDetail)
+
+    async def running(self, type: str, *, prefix: str = "", after: str = "", limit: int = 100) -> RunningEntities:  # noqa: A002 - as in the records
+        """Return a page of the ids of a sharded type that are in memory now, with their nodes, in the order of the ids.
+
+        Passivated actors are not listed; ``find`` lists the entities in a store. Each node replies for its own moment, so
+        an actor whose shard is moving may be missing, or be listed with both nodes.
+
+        Parameters:
+            type: the name of the sharded type.
+            prefix: only the ids that start with this string.
+            after: `RunningEntities.after` of the page before.
+            limit: the length of the page, at most 100.
+
+        Examples:
+            >>> for each in (await system.inspector.running("Room", prefix="acme-")).entities:
+            ...     print(each.id, each.node)
+            acme-lobby node-2
+        """
+        check_text("type", type)
+        for name, text in (("prefix", prefix), ("after", after)):
+            if text != "" and not is_entity_id(text):
+                refuse(name, text, "an id, or the start of one")
+        check_count("limit", limit, 1, MAX_ROWS)
+        return await self._ask(requests.GetRunning(type, prefix, after, limit), RunningEntities)
 
     async def tree(self, node: str | None = None) -> Tree:
         """Return the tree of the actors on the member whose node id is ``node``.

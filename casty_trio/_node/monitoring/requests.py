@@ -68,6 +68,13 @@ class GetEntity(_Request, frozen=True):
     id: str
 
 
+class GetRunning(_Request, frozen=True):
+    type: str
+    prefix: str
+    after: str
+    limit: Limit
+
+
 class GetTree(_Request, frozen=True):
     node: str | None
 
@@ -181,6 +188,7 @@ Query: TypeAlias = (
     | GetHistory
     | GetTop
     | GetEntity
+    | GetRunning
     | GetTree
     | GetNetwork
     | GetDeadLetters

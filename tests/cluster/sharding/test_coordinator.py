@@ -339,3 +339,48 @@ def test_acknowledgement_of_a_member_without_a_region_confirms_nothing() -> None
     before = phases(coordinator)
     assert coordinator.receive(0.0, 1, AssignmentsAck(TERM, 9, (0, 1))) == []
     assert phases(coordinator) == before
+
+
+# --- New assignments wait for a confirmation --------------------------------------------------------------------------
+
+
+def leaving_coordinator() -> ShardCoordinator:
+    """The coordinator's node 1 leaves with the shards 0 and 1, and node 3 with shard 2. Node 2 confirms nothing."""
+    coordinator = make_coordinator(shards=3)
+    coordinator.set_members(0.0, [make_member(1, "a"), *MEMBERS[1:]], unreachable=False)
+    coordinator.receive(0.0, 1, RegionReport(TERM, 1, 0, True, False, ((0, EPOCH), (1, EPOCH))))
+    coordinator.receive(0.0, 2, idle_report())
+    coordinator.receive(0.0, 3, RegionReport(TERM, 1, 0, True, False, ((2, EPOCH),)))
+    coordinator.tick(1.0)
+    for shard in range(3):
+        report_ready(coordinator, 1.0, shard)
+    return coordinator
+
+
+def take_shard(coordinator: ShardCoordinator, shard: int) -> set[int]:
+    """The target of a move reports that it hosts the shard. Returns the nodes that get new assignments then."""
+    number = coordinator.assignments[shard].number
+    effects = coordinator.receive(1.0, 2, AssignmentsAck(TERM, number, hosting=(shard,)))
+    assert coordinator.assignments[shard].phase == AssignmentPhase.HOSTED
+    return set(messages_of(effects, ShardAssignments))
+
+
+def test_node_that_has_not_confirmed_its_assignments_gets_new_ones_only_at_the_retry() -> None:
+    coordinator = leaving_coordinator()
+    assert 3 not in take_shard(coordinator, 0)
+    assert 3 in messages_of(coordinator.tick(2.0), ShardAssignments)
+
+
+def test_all_nodes_learn_of_the_last_move_from_the_coordinator_while_other_shards_move() -> None:
+    """The coordinator may leave now."""
+    coordinator = leaving_coordinator()
+    take_shard(coordinator, 0)
+    assert take_shard(coordinator, 1) == {1, 2, 3}
+    assert coordinator.is_moving
+
+
+def test_all_nodes_learn_of_the_end_of_the_last_move() -> None:
+    coordinator = leaving_coordinator()
+    take_shard(coordinator, 0)
+    take_shard(coordinator, 1)
+    assert take_shard(coordinator, 2) == {1, 2, 3}

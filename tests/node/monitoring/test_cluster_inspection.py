@@ -27,7 +27,7 @@ OPERATE = AccessSettings(client_operate=True)
 def questions(inspector: Inspector) -> list[Callable[[], Awaitable[object]]]:
     entity = partial(inspector.entity, "Notebook", "ann")
     simple = inspector.cluster, inspector.history, inspector.top, inspector.dead_letters, inspector.store
-    return [*simple, entity, inspector.tree, inspector.set_aside, inspector.network]
+    return [*simple, entity, partial(inspector.running, "Notebook"), inspector.tree, inspector.set_aside, inspector.network]
 
 
 def actions(inspector: Inspector) -> list[Callable[[], Awaitable[object]]]:

@@ -203,4 +203,22 @@ MUTANTS = [
         "node/objects/test_copies_on_both_loops.py::test_behaviour_shares_its_messages_replies_and_errors",
         ("SerializationCheck.verify", "self._copy(message)", "(message := self._copy(message))"),
     ),
+    mutant(
+        "S16",
+        "a large node stops all its shards together",
+        "cluster/sharding/test_turns.py::test_shard_serves_until_its_turn",
+        ("MoveQueue.add", "is_empty or ...", "True"),
+    ),
+    mutant(
+        "S16-long-work",
+        "a shard with long work waits for its turn",
+        "cluster/sharding/test_turns.py::test_long_call_gets_its_drain_timeout_from_the_start_of_the_leave",
+        ("Region.find_long_work", "bool(working)", "False"),
+    ),
+    mutant(
+        "S16-late-call",
+        "a waiting shard starts a reentrant call that the leave has to cancel",
+        "cluster/sharding/test_turns.py::test_reentrant_call_starts_on_a_waiting_shard_only_if_it_can_get_its_drain_timeout",
+        ("Region.review_call", "is_reentrant and ...", "False"),
+    ),
 ]

@@ -1,0 +1,157 @@
+"""Lets the shards of a node with many entities move in turn (S16).
+
+A shard takes no messages from the start of its preparation until its last entity has stopped, and each stop needs the
+processor for a moment. If all shards of a node stopped together, each call would wait for all entities of the node. So a
+node moves about `MAX_MOVING` entities at a time, of all types together. Its other shards serve as usual until their turn.
+
+| A waiting shard | Starts to prepare |
+| --- | --- |
+| usually | when the shards that have a turn contain fewer than `MAX_MOVING` entities |
+| has long work | at the next scan, so that this work gets all the time of the move |
+| gets a call that the leave might cancel | immediately, so that the call goes to the next owner (`Region.review_call`) |
+| belongs to a region that is out of time | immediately (`MoveSchedule.must_hurry`) |
+
+A turn ends when the entities of the shard have stopped. It also ends when the processor has been free for a moment. The
+shard then waits for work, a clean-up or another node, and such waits of different shards should overlap.
+
+The coordinator does not know about turns. It only sees a shard that takes longer to prepare.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final, Protocol, TypeAlias
+
+from casty_trio._actors.hosting.deferred_messages import LONG_WORK
+from casty_trio._base.event_loop import current_time
+from casty_trio._cluster.sharding.entities.move_preparation import SCAN_INTERVAL
+from casty_trio._cluster.sharding.move_timeouts import CHECK_INTERVAL, CHECK_SHARE
+
+MAX_MOVING: Final = 1_000
+"""No further shard gets a turn while the shards that have one contain this number of entities."""
+
+IDLE_CHECKS: Final = 5
+"""A turn ends after this number of checks at which no actor has waited for the processor: 0.1 s on an idle node.
+
+Checks are counted, and not seconds. Otherwise, a slow machine would start new turns faster than it finishes them.
+"""
+
+
+class MovingRegion(Protocol):
+    """The part of a `Region` that the queue needs."""
+
+    @property
+    def must_hurry(self) -> bool: ...
+
+    def count_entities(self, shard: int) -> int: ...
+
+    def find_long_work(self, shard: int, started_by: float) -> bool: ...
+
+    def prepare(self, shard: int) -> None: ...
+
+
+RegionShard: TypeAlias = tuple[MovingRegion, int]
+
+
+@dataclass
+class Turn:
+    """The number of entities in a shard that has its turn, and the checks of this turn that found the node idle."""
+
+    entities: int
+    idle_checks: int = 0
+
+
+class MoveQueue:
+    """The shards of all types on one node that wait for their turn to move, and those that have it.
+
+    Parameters:
+        now: the clock of the node.
+        is_busy: returns whether actors are waiting for the processor.
+    """
+
+    def __init__(self, now: Callable[[], float], is_busy: Callable[[], bool]) -> None:
+        self._now = now
+        self._is_busy = is_busy
+        self._waiting: dict[RegionShard, None] = {}
+        self._turns: dict[RegionShard, Turn] = {}
+        self._moving = 0  # the entities of all turns
+        self._check_at = -math.inf
+        self._scan_at = -math.inf
+        self._scanned_at = math.inf  # on the loop's clock, as the start of work is
+
+    @property
+    def next_wakeup(self) -> float:
+        """The time at which `tick` is due."""
+        if not self._waiting:
+            return math.inf
+        return -math.inf if self._moving < MAX_MOVING else self._check_at
+
+    def add(self, region: MovingRegion, shard: int) -> None:
+        """Let a shard prepare for its move, now or when its turn has come."""
+        self.remove(region, shard)
+        is_first = not self._waiting
+        self._waiting[region, shard] = None
+        if is_first:
+            self._scan_at = -math.inf
+            self._scanned_at = math.inf
+
+        # Only this shard may start here. The region may have pending effects that cancel the moves of other shards.
+        is_empty = region.count_entities(shard) == 0
+        if is_empty or (is_first and self._moving < MAX_MOVING):
+            self.start_turn(region, shard)
+
+    def start_turn(self, region: MovingRegion, shard: int) -> None:
+        """Let a shard prepare now, however many entities are moving. Does nothing unless the shard is waiting."""
+        if (region, shard) not in self._waiting:
+            return
+        del self._waiting[region, shard]
+        turn = self._turns[region, shard] = Turn(region.count_entities(shard))
+        self._moving += turn.entities
+        region.prepare(shard)
+
+    def remove(self, region: MovingRegion, shard: int) -> None:
+        """End the wait or the turn of a shard, because its entities have stopped or its move was cancelled."""
+        self._waiting.pop((region, shard), None)
+        turn = self._turns.pop((region, shard), None)
+        if turn is not None:
+            self._moving -= turn.entities
+
+    def tick(self, now: float) -> None:
+        """Prepare the shards whose turn has come, and those that cannot wait for it."""
+        if now >= self._check_at:
+            self._check(now)
+        while self._waiting and self._moving < MAX_MOVING:
+            self.start_turn(*next(iter(self._waiting)))
+
+    def _check(self, now: float) -> None:
+        if not self._is_busy():
+            self._count_idle_check()
+        if now >= self._scan_at:
+            self._start_long_work()
+
+        regions = {region for region, _ in self._waiting}
+        hurrying = {region for region in regions if region.must_hurry}
+        for region, shard in [each for each in self._waiting if each[0] in hurrying]:
+            self.start_turn(region, shard)
+        self._check_at = self._now() + CHECK_INTERVAL
+
+    def _count_idle_check(self) -> None:
+        for (region, shard), turn in list(self._turns.items()):
+            turn.idle_checks += 1
+            if turn.idle_checks >= IDLE_CHECKS:
+                self.remove(region, shard)
+
+    def _start_long_work(self) -> None:
+        """Prepare the waiting shards that have long work. The longer this scan takes, the later the next one comes."""
+        # After a pause of the process, each running call looks long. So work counts only if the last scan saw it, too.
+        started_by = min(current_time() - LONG_WORK, self._scanned_at)
+        self._scanned_at = current_time()
+
+        scan_started = self._now()
+        working = [(region, shard) for region, shard in self._waiting if region.find_long_work(shard, started_by)]
+        self._scan_at = scan_started + max(SCAN_INTERVAL, (self._now() - scan_started) / CHECK_SHARE)
+
+        for region, shard in working:
+            self.start_turn(region, shard)

@@ -1,0 +1,299 @@
+"""A node with many actors moves its shards in turn. The tests lower the bound, so that a few actors count as many."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+from typing import Any
+
+import anyio
+import pytest
+
+from casty_trio import Actor, Behaviors, ClusteredActorSystem, Entity, reentrant, resource
+from casty_trio._base.interfaces.events import HandOffAdvanced
+from casty_trio._base.refs.entity import shard_of
+from casty_trio._cluster.sharding import leaving, move_queue
+from casty_trio.errors import ActorStoppedError
+from casty_trio.settings import ShardingSettings
+from casty_trio.stores import MemoryStore
+from casty_trio.testing import Conditions, Simulation
+from tests.cluster.membership.simulated_clusters import Cluster, cluster, run
+from tests.node.test_pollers_on_both_loops import VirtualTimeEnv
+
+SHARDS = 24
+IDS = [str(number) for number in range(5 * SHARDS)]
+
+
+@pytest.fixture
+def small_bound(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(move_queue, "MAX_MOVING", 1)
+    monkeypatch.setattr(leaving, "MAX_MOVING", 1)
+
+
+# --- Real sockets, on both event loops --------------------------------------------------------------------------------
+
+
+class Lamp(Actor):
+    async def where(self) -> str:
+        return self.ctx.cluster.node_id
+
+
+class Account(Entity[int], num_shards=SHARDS):
+    async def add(self) -> int:
+        self.state += 1
+        return self.state
+
+
+@asynccontextmanager
+async def real_node(name: str, store: MemoryStore) -> AsyncIterator[ClusteredActorSystem]:
+    async with ClusteredActorSystem("shop", "127.0.0.1", 0, name, env=VirtualTimeEnv(), store=store) as system:
+        system.spawn(Behaviors.sharded(Lamp, num_shards=SHARDS, remember_entities=True))
+        system.serve(Account)
+        yield system
+
+
+@pytest.mark.anyio
+@pytest.mark.usefixtures("small_bound", "autojump_clock")
+@pytest.mark.parametrize("reason", ["leave", "rebalance"])
+async def test_shards_of_all_types_move_one_at_a_time(reason: str) -> None:
+    """S16: stored states and remembered actors move, too."""
+    store = MemoryStore()
+    ids = IDS[:48]
+    steps: list[HandOffAdvanced] = []
+
+    async def record_steps(events: AsyncIterator[Any]) -> None:
+        async for event in events:
+            steps.append(event)  # noqa: PERF401 - the loop ends only by its cancellation
+
+    async with real_node("old", store) as old, old.events(HandOffAdvanced) as events, anyio.create_task_group() as tasks:
+
+        async def start_actors() -> None:
+            for each in ids:
+                await old.proxy(Lamp, each).where()
+                await old.entity(Account, each).add()
+            tasks.start_soon(record_steps, events)
+
+        if reason == "rebalance":
+            await start_actors()
+        async with real_node("new", store) as new:
+            await new.wait_for(2)
+            if reason == "leave":
+                await start_actors()
+                await old.leave()
+            await anyio.sleep(1)
+            assert len((await new.inspector.running("Lamp")).entities) == len(ids)
+            assert [await new.entity(Account, each).add() for each in ids] == [2] * len(ids)
+            moved = list(steps)
+        tasks.cancel_scope.cancel()
+
+    # Empty shards need no turn. Of the others, each has stopped before the next one starts to stop.
+    used = {shard_of(each, SHARDS) for each in ids}
+    own = [each for each in moved if each.step in ("flushed", "stopped") and each.shard in used]
+    assert {each.shard_type for each in own} == {"Lamp", "Account"}
+    assert [each.step for each in own] == ["flushed", "stopped"] * (len(own) // 2)
+
+
+# --- Simulated nodes --------------------------------------------------------------------------------------------------
+
+
+@dataclass
+class Stops:
+    """The times at which the rooms have started their clean-up, and the seconds that each clean-up takes."""
+
+    seconds: float = 0.0
+    times: dict[str, float] = field(default_factory=dict)
+
+
+class Room(Actor):
+    def __init__(self, stops: Stops) -> None:
+        self._stops = stops
+
+    async def where(self, seconds: float = 0.0) -> str:
+        await anyio.sleep(seconds)
+        return self.ctx.cluster.node_id
+
+    @reentrant
+    async def think(self, seconds: float) -> str:
+        return await self.where(seconds)
+
+    @reentrant
+    async def follow(self) -> AsyncIterator[str]:
+        while True:
+            yield self.ctx.cluster.node_id
+            await anyio.sleep(1)
+
+    @resource
+    async def _connection(self) -> AsyncIterator[None]:
+        yield
+        self._stops.times.setdefault(self.ctx.id, anyio.current_time())
+        await anyio.sleep(self._stops.seconds)
+
+
+@dataclass
+class Leave:
+    """The node n2, which is about to leave. ``ids`` has one of its rooms for each shard, in the order of their turns."""
+
+    nodes: Cluster
+    stops: Stops
+    ids: list[str]
+    started: float = 0.0
+
+    def room(self, position: int) -> Room:
+        return self.nodes.systems["n1"].proxy(Room, self.ids[position])
+
+    def start(self) -> None:
+        self.started = anyio.current_time()
+        self.nodes.sim.host("n2").terminate()
+
+    async def seconds_until_stops(self) -> list[float]:
+        assert await self.nodes.wait_ended("n2") is None
+        return [self.stops.times[each] - self.started for each in self.ids]
+
+
+def run_leave(check: Callable[[Leave], Awaitable[None]], clean_up: float = 0.0, **keywords: Any) -> None:
+    stops = Stops(clean_up)
+
+    def spawn(system: ClusteredActorSystem) -> None:
+        system.spawn(Behaviors.sharded(Behaviors.of(Room, stops), num_shards=SHARDS))
+
+    async def scenario(sim: Simulation) -> None:
+        sim.network.set_conditions(Conditions(delay=(0.002, 0.002)))
+        async with cluster(sim, "n1", on_start=spawn, **keywords) as nodes:
+            await nodes.form("n1", "n2")
+            system = nodes.systems["n1"]
+            await system.wait_for(2)
+            by_shard = {shard_of(each, SHARDS): each for each in IDS if await system.proxy(Room, each).where() == "n2"}
+            await check(Leave(nodes, stops, [by_shard[shard] for shard in sorted(by_shard)]))
+
+    run(scenario)
+
+
+@pytest.fixture
+def slow_turns(monkeypatch: pytest.MonkeyPatch, small_bound: None) -> None:
+    """Let each turn last as long as its clean-up, as if that needed the processor."""
+    monkeypatch.setattr(move_queue, "IDLE_CHECKS", 10**6)
+
+
+def test_node_with_few_actors_stops_all_shards_together() -> None:
+    async def check(leave: Leave) -> None:
+        leave.start()
+        assert max(await leave.seconds_until_stops()) < 0.1
+
+    run_leave(check, clean_up=2.0)
+
+
+@pytest.mark.usefixtures("slow_turns")
+@pytest.mark.parametrize("delay", [0.5, 15.0], ids=["early", "late"])
+def test_shard_serves_until_its_turn(delay: float) -> None:
+    """S16: the twelve turns take 18 s, and idle shards do not hurry in the second half of the leave."""
+
+    async def check(leave: Leave) -> None:
+        leave.start()
+        await anyio.sleep(delay)
+        with anyio.fail_after(0.1):
+            assert await leave.room(-1).where() == "n2"
+
+    run_leave(check, clean_up=1.5)
+
+
+@pytest.mark.usefixtures("small_bound")
+def test_slow_clean_ups_of_different_shards_overlap() -> None:
+    async def check(leave: Leave) -> None:
+        leave.start()
+        assert 0.5 < max(await leave.seconds_until_stops()) < 2.0
+
+    run_leave(check, clean_up=2.0)
+
+
+@pytest.mark.usefixtures("slow_turns")
+def test_long_call_gets_its_drain_timeout_from_the_start_of_the_leave() -> None:
+    """S16."""
+
+    async def check(leave: Leave) -> None:
+        async def start_soon() -> None:
+            await anyio.sleep(2)
+            leave.start()
+
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(start_soon)
+            with pytest.raises(ActorStoppedError):
+                await leave.room(-1).think(30)
+        assert anyio.current_time() - leave.started == pytest.approx(10, abs=0.2)
+
+    run_leave(check, clean_up=1.5)
+
+
+@pytest.mark.usefixtures("slow_turns")
+def test_new_stream_of_a_waiting_shard_starts_on_the_next_owner() -> None:
+    """S16."""
+
+    async def check(leave: Leave) -> None:
+        leave.start()
+        await anyio.sleep(0.5)
+        async with leave.nodes.systems["n1"].stream(leave.room(-1).follow) as stream:
+            assert await anext(stream) == "n1"
+
+    run_leave(check, clean_up=1.5)
+
+
+@pytest.mark.usefixtures("slow_turns")
+@pytest.mark.parametrize(("delay", "node"), [(0.5, "n2"), (12.0, "n1")])
+def test_reentrant_call_starts_on_a_waiting_shard_only_if_it_can_get_its_drain_timeout(delay: float, node: str) -> None:
+    """S16."""
+
+    async def check(leave: Leave) -> None:
+        leave.start()
+        await anyio.sleep(delay)
+        assert await leave.room(-1).think(9.5) == node
+
+    run_leave(check, clean_up=1.5)
+
+
+@pytest.mark.usefixtures("slow_turns")
+def test_type_with_long_handlers_starts_none_late_in_the_leave() -> None:
+    """S16."""
+
+    async def check(leave: Leave) -> None:
+        leave.start()
+        await anyio.sleep(0.5)
+        assert await leave.room(-1).where(3) == "n2"
+        await anyio.sleep_until(leave.started + 10.5)
+        assert await leave.room(-2).where(15) == "n1"
+
+    run_leave(check, clean_up=1.5)
+
+
+@pytest.mark.usefixtures("slow_turns")
+def test_remaining_shards_move_together_before_the_leave_cancels_work(caplog: pytest.LogCaptureFixture) -> None:
+    async def check(leave: Leave) -> None:
+        leave.start()
+        assert max(await leave.seconds_until_stops()) == pytest.approx(19, abs=0.2)
+        assert "have not moved in time" not in caplog.text
+
+    run_leave(check, clean_up=2.0)
+
+
+@pytest.mark.usefixtures("slow_turns")
+def test_nodes_end_in_time_if_the_only_other_host_leaves_while_shards_wait(caplog: pytest.LogCaptureFixture) -> None:
+    async def check(leave: Leave) -> None:
+        leave.start()
+        await anyio.sleep(0.5)
+        leave.nodes.sim.host("n1").terminate()
+        assert max(await leave.seconds_until_stops()) < 5
+        assert "have not moved in time" not in caplog.text
+
+    run_leave(check, clean_up=1.5)
+
+
+@pytest.mark.usefixtures("small_bound")
+def test_warning_about_a_late_leave_counts_the_actors(caplog: pytest.LogCaptureFixture) -> None:
+    async def check(leave: Leave) -> None:
+        leave.nodes.sim.network.set_conditions(Conditions(delay=(0.5, 0.5)))
+        leave.start()
+        await leave.nodes.wait_ended("n2")
+        [warning] = [line for line in caplog.messages if "have not moved in time" in line]
+        assert "ShardingSettings.leave_timeout, or passivate idle actors" in warning
+        assert f"This node had {len(leave.stops.times)} sharded actors" in warning
+
+    run_leave(check, settings=ShardingSettings(leave_timeout=1.0))
