@@ -1,8 +1,12 @@
 """The warnings about a blocked node name a full garbage collection, if that was the cause."""
 
+import ctypes
 import gc
+import signal
+import sys
 import time
 from collections.abc import Callable
+from functools import partial
 
 import pytest
 
@@ -10,40 +14,42 @@ from casty_trio import Actor, ClusteredActorSystem
 from casty_trio._cluster.membership import split_brain_resolver
 from tests.cluster.remote.nodes import until
 
+PAUSE = 2.0
+
 
 class SlowGarbage:
-    """A reference cycle whose collection takes some time, as that of millions of objects does."""
+    """A reference cycle whose collection holds the GIL for some seconds, as that of millions of objects does."""
 
-    def __init__(self, seconds: float) -> None:
-        self.seconds = seconds
+    __del__ = staticmethod(partial(ctypes.PyDLL(None).usleep, int(PAUSE * 1e6)))
+
+    def __init__(self) -> None:
         self.cycle = self
 
-    def __del__(self) -> None:
-        time.sleep(self.seconds)
 
-
-def collect_slowly(seconds: float) -> None:
+def collect_slowly() -> None:
+    time.sleep(0.3)  # the watchdog notices the blocked loop meanwhile
     gc.collect(1)  # so that no collection of the young objects starts by itself
-    SlowGarbage(seconds)
+    SlowGarbage()
     gc.collect()
+    time.sleep(0.1)
 
 
-def sleep_after_a_short_collection(seconds: float) -> None:
+def sleep_after_a_short_collection() -> None:
     gc.collect()
-    time.sleep(seconds)
+    time.sleep(PAUSE)
 
 
 class Worker(Actor):
-    def __init__(self, block: Callable[[float], None]) -> None:
+    def __init__(self, block: Callable[[], None]) -> None:
         self._block = block
 
-    async def work(self, seconds: float) -> None:
-        self._block(seconds)
+    async def work(self) -> None:
+        self._block()
 
 
 @pytest.mark.parametrize("block", [collect_slowly, sleep_after_a_short_collection])
 async def test_warnings_name_the_cause_of_a_pause(
-    block: Callable[[float], None], caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    block: Callable[[], None], caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(split_brain_resolver, "SHORT_PAUSE", 0.5)
     gc.collect()
@@ -51,13 +57,14 @@ async def test_warnings_name_the_cause_of_a_pause(
     async with ClusteredActorSystem("shop") as first, ClusteredActorSystem("shop", seed_nodes=[first.address]) as node:
         await node.wait_for(2)
         worker = await node.start(Worker, block)
-        await worker.work(2.5)
+        await worker.work()
         await until(lambda: f"{node.self_node.node_id}: this process was blocked" in caplog.text)
         actors = node.report().actors
 
     own = [line for line in caplog.messages if line.startswith(f"{node.self_node.node_id}: ") and " blocked " in line]
-    assert any("the event loop has been blocked" in line for line in own)
-    for line in own:
+    [*_, of_watchdog] = [line for line in own if "the event loop has been blocked" in line and "Worker-1" in line]
+    [*_, of_detector] = [line for line in own if "this process was blocked" in line]
+    for line in (of_watchdog, of_detector):
         names_collection = "a full garbage collection took" in line and f"with {actors} running actors" in line
         assert names_collection == ("passivate idle actors" in line) == (block is collect_slowly), line
         assert not (names_collection and "process=True" in line)
@@ -68,3 +75,24 @@ async def test_node_removes_its_callback() -> None:
     async with ClusteredActorSystem("shop"):
         assert gc.callbacks != before
     assert gc.callbacks == before
+
+
+async def test_exception_of_a_signal_that_arrives_during_a_collection_is_raised() -> None:
+    class SignallingGarbage(SlowGarbage):
+        __del__ = staticmethod(partial(ctypes.PyDLL(None)["raise"], signal.SIGUSR1))
+
+    def collect() -> None:
+        SignallingGarbage()
+        gc.collect()
+        time.sleep(0)
+
+    others = list(gc.callbacks)  # Hypothesis has a callback in Python, which would ignore the exception
+    gc.callbacks.clear()
+    previous = signal.signal(signal.SIGUSR1, lambda number, frame: sys.exit())
+    try:
+        async with ClusteredActorSystem("shop"):
+            with pytest.raises(SystemExit):
+                collect()
+    finally:
+        signal.signal(signal.SIGUSR1, previous)
+        gc.callbacks.extend(others)

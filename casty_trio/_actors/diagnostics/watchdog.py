@@ -136,18 +136,15 @@ class Watchdog:
             self._recorder.record_blocking(attempt)
 
     def _log(self, seconds: float, where: str) -> None:
-        # A collection starts in whichever code creates an object next, so that code is not at fault.
-        if (collection := self._runtime.gc_pauses.explain(seconds)) is not None:
-            self._logged = self._pinged_at, "", "the garbage collector"
-            self._runtime.log.warning("the event loop has been blocked for %.1f s: %s", seconds, collection)
-            return
-
         # If the checks found several actors, each one took a part of the time, and the warning names none of them.
         path = self._paths[0] if len(set(self._paths)) == 1 else ""
         self._logged = self._pinged_at, path, where
         text = "the event loop has been blocked for %.1f s, so nothing else runs: %s is at %s"
         are_many = len(set(self._paths) - {""}) > 1
         nameless = "many actors are busy in turn, and the latest" if are_many else "code that belongs to no single actor"
+        # The line stays in the warning, because its code may have caused the collections by creating many objects.
+        if (collection := self._runtime.gc_pauses.explain(seconds)) is not None:
+            where = f"{where}, but {collection}"
         self._runtime.log.warning(text, seconds, path or nameless, where)
 
     def _pong(self) -> None:

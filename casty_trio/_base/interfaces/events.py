@@ -158,7 +158,7 @@ class LoopBlocked(Event, frozen=True):
     Attributes:
         seconds: minimum duration, in seconds.
         path: path of the actor that ran; empty if it was no actor, or several in a row.
-        where: file, line and function that were running; ``"the garbage collector"`` if a full collection was the cause.
+        where: file, line and function that were running.
     """
 
     seconds: float

@@ -6,13 +6,13 @@ node moves about `MAX_MOVING` entities at a time, of all types together. Its oth
 
 | A waiting shard | Starts to prepare |
 | --- | --- |
-| usually | when the shards that have a turn contain fewer than `MAX_MOVING` entities |
+| usually | when the shards that need the processor contain fewer than `MAX_MOVING` entities |
 | has long work | at the next scan, so that this work gets all the time of the move |
 | gets a call that the leave might cancel | immediately, so that the call goes to the next owner (`Region.review_call`) |
-| belongs to a region that is out of time | immediately (`MoveSchedule.must_hurry`) |
+| belongs to a region that is out of time | immediately (`Region.must_hurry`) |
 
-A turn ends when the entities of the shard have stopped. It also ends when the processor has been free for a moment. The
-shard then waits for work, a clean-up or another node, and such waits of different shards should overlap.
+A turn ends when the entities of the shard have stopped. Until then, the shard counts only while its entities need the
+processor. Its waits for long work, for a clean-up or for another node should overlap with those of other shards.
 
 The coordinator does not know about turns. It only sees a shard that takes longer to prepare.
 """
@@ -30,12 +30,12 @@ from casty_trio._cluster.sharding.entities.move_preparation import SCAN_INTERVAL
 from casty_trio._cluster.sharding.move_timeouts import CHECK_INTERVAL, CHECK_SHARE
 
 MAX_MOVING: Final = 1_000
-"""No further shard gets a turn while the shards that have one contain this number of entities."""
+"""No further shard gets a turn while the moving shards that need the processor contain this number of entities."""
 
 IDLE_CHECKS: Final = 5
-"""A turn ends after this number of checks at which no actor has waited for the processor: 0.1 s on an idle node.
+"""A shard does not need the processor if none of its entities has waited for it in this number of checks in a row.
 
-Checks are counted, and not seconds. Otherwise, a slow machine would start new turns faster than it finishes them.
+That takes 0.1 s on an idle node. Seconds would not do: a slow machine would start new turns faster than it finishes them.
 """
 
 
@@ -49,6 +49,8 @@ class MovingRegion(Protocol):
 
     def find_long_work(self, shard: int, started_by: float) -> bool: ...
 
+    def needs_processor(self, shard: int, waiting_actors: set[object]) -> bool: ...
+
     def prepare(self, shard: int) -> None: ...
 
 
@@ -57,10 +59,15 @@ RegionShard: TypeAlias = tuple[MovingRegion, int]
 
 @dataclass
 class Turn:
-    """The number of entities in a shard that has its turn, and the checks of this turn that found the node idle."""
+    """The number of entities in a shard that has its turn, and the checks since they last waited for the processor."""
 
     entities: int
     idle_checks: int = 0
+
+    @property
+    def weight(self) -> int:
+        """The number of entities that count towards `MAX_MOVING`."""
+        return self.entities if self.idle_checks < IDLE_CHECKS else 0
 
 
 class MoveQueue:
@@ -68,15 +75,15 @@ class MoveQueue:
 
     Parameters:
         now: the clock of the node.
-        is_busy: returns whether actors are waiting for the processor.
+        waiting_actors: returns the cells of the actors that are waiting for the processor.
     """
 
-    def __init__(self, now: Callable[[], float], is_busy: Callable[[], bool]) -> None:
+    def __init__(self, now: Callable[[], float], waiting_actors: Callable[[], set[object]]) -> None:
         self._now = now
-        self._is_busy = is_busy
+        self._waiting_actors = waiting_actors
         self._waiting: dict[RegionShard, None] = {}
         self._turns: dict[RegionShard, Turn] = {}
-        self._moving = 0  # the entities of all turns
+        self._moving = 0  # the weight of all turns
         self._check_at = -math.inf
         self._scan_at = -math.inf
         self._scanned_at = math.inf  # on the loop's clock, as the start of work is
@@ -99,7 +106,8 @@ class MoveQueue:
 
         # Only this shard may start here. The region may have pending effects that cancel the moves of other shards.
         is_empty = region.count_entities(shard) == 0
-        if is_empty or (is_first and self._moving < MAX_MOVING):
+        has_room = is_first and self._moving < MAX_MOVING
+        if is_empty or has_room or region.must_hurry:
             self.start_turn(region, shard)
 
     def start_turn(self, region: MovingRegion, shard: int) -> None:
@@ -108,7 +116,7 @@ class MoveQueue:
             return
         del self._waiting[region, shard]
         turn = self._turns[region, shard] = Turn(region.count_entities(shard))
-        self._moving += turn.entities
+        self._moving += turn.weight
         region.prepare(shard)
 
     def remove(self, region: MovingRegion, shard: int) -> None:
@@ -116,7 +124,7 @@ class MoveQueue:
         self._waiting.pop((region, shard), None)
         turn = self._turns.pop((region, shard), None)
         if turn is not None:
-            self._moving -= turn.entities
+            self._moving -= turn.weight
 
     def tick(self, now: float) -> None:
         """Prepare the shards whose turn has come, and those that cannot wait for it."""
@@ -126,8 +134,7 @@ class MoveQueue:
             self.start_turn(*next(iter(self._waiting)))
 
     def _check(self, now: float) -> None:
-        if not self._is_busy():
-            self._count_idle_check()
+        self._weigh_turns()
         if now >= self._scan_at:
             self._start_long_work()
 
@@ -137,11 +144,14 @@ class MoveQueue:
             self.start_turn(region, shard)
         self._check_at = self._now() + CHECK_INTERVAL
 
-    def _count_idle_check(self) -> None:
-        for (region, shard), turn in list(self._turns.items()):
-            turn.idle_checks += 1
-            if turn.idle_checks >= IDLE_CHECKS:
-                self.remove(region, shard)
+    def _weigh_turns(self) -> None:
+        waiting_actors = self._waiting_actors()
+        for (region, shard), turn in self._turns.items():
+            if waiting_actors and region.needs_processor(shard, waiting_actors):
+                turn.idle_checks = 0
+            else:
+                turn.idle_checks += 1
+        self._moving = sum(turn.weight for turn in self._turns.values())
 
     def _start_long_work(self) -> None:
         """Prepare the waiting shards that have long work. The longer this scan takes, the later the next one comes."""

@@ -76,7 +76,7 @@ class NodeContext:
         self.members: dict[int, Member] = {}
         self.senders: dict[object, ActorTask | None] = {}
         self.send_windows: SendWindows = SendWindows()
-        self.move_queue: MoveQueue = MoveQueue(self.now, self._is_busy)
+        self.move_queue: MoveQueue = MoveQueue(self.now, self._waiting_actors)
         self.sent_to_self: EffectQueue[tuple[str, RegionMessage]] = EffectQueue(
             lambda sent: receive(self.runtime.uid, *sent)
         )
@@ -93,9 +93,9 @@ class NodeContext:
         """The time of the node's clock, by which deadlines of sharding are set."""
         return self.runtime.env.now()
 
-    def _is_busy(self) -> bool:
+    def _waiting_actors(self) -> set[object]:
         gate = self.runtime.gate
-        return gate is not None and gate.has_queue
+        return set() if gate is None else gate.waiting_actors()
 
     # --- Members ------------------------------------------------------------------------------------------------------
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, ClassVar
 
 import anyio
 import pytest
 
-from casty_trio import Actor, Behaviors, ClusteredActorSystem, Entity, reentrant, resource
+from casty_trio import Actor, Behaviors, ClusterClient, ClusteredActorSystem, Entity, reentrant, resource
 from casty_trio._base.interfaces.events import HandOffAdvanced
 from casty_trio._base.refs.entity import shard_of
 from casty_trio._cluster.sharding import leaving, move_queue
@@ -18,7 +18,9 @@ from casty_trio.errors import ActorStoppedError
 from casty_trio.settings import ShardingSettings
 from casty_trio.stores import MemoryStore
 from casty_trio.testing import Conditions, Simulation
-from tests.cluster.membership.simulated_clusters import Cluster, cluster, run
+from tests.cluster.membership.simulated_clusters import NAME, PORT, Cluster, cluster, run
+from tests.cluster.remote.nodes import until
+from tests.helpers.internals import runtime_of
 from tests.node.test_pollers_on_both_loops import VirtualTimeEnv
 
 SHARDS = 24
@@ -94,15 +96,64 @@ async def test_shards_of_all_types_move_one_at_a_time(reason: str) -> None:
     assert [each.step for each in own] == ["flushed", "stopped"] * (len(own) // 2)
 
 
+class Spinner(Actor):
+    async def spin(self, until: anyio.Event) -> None:
+        while not until.is_set():
+            sum(range(200_000))
+            await anyio.lowlevel.checkpoint()
+
+
+class SlowLamp(Lamp):
+    closing: ClassVar[list[str]] = []
+    all_are_closing: ClassVar[anyio.Event]
+
+    @resource
+    async def _connection(self) -> AsyncIterator[None]:
+        yield
+        if self.ctx.cluster.node_id == "old":
+            self.closing.append(self.ctx.id)
+            await self.all_are_closing.wait()
+
+
+@pytest.mark.usefixtures("small_bound")
+async def test_clean_ups_overlap_while_other_actors_keep_the_node_busy(monkeypatch: pytest.MonkeyPatch) -> None:
+    """On real time, because only then do actors wait for the processor."""
+    done = anyio.Event()
+    monkeypatch.setattr(SlowLamp, "closing", [])
+    monkeypatch.setattr(SlowLamp, "all_are_closing", done, raising=False)
+    async with (
+        ClusteredActorSystem("shop", node_id="new") as new,
+        ClusteredActorSystem("shop", node_id="old", seed_nodes=[new.address]) as old,
+        anyio.create_task_group() as tasks,
+    ):
+        for system in (new, old):
+            system.spawn(Behaviors.sharded(SlowLamp, num_shards=6))
+        await old.wait_for(2)
+        ids = [each for each in IDS[:30] if await old.proxy(SlowLamp, each).where() == "old"]
+        spinners = [await old.start(Spinner) for _ in range(30)]
+        for spinner in spinners:
+            old.tell(spinner.spin, done)
+        tasks.start_soon(old.leave)
+        try:
+            with anyio.fail_after(15):  # after 19 s, all shards would move together in any case
+                await until(lambda: len(SlowLamp.closing) == len(ids))
+        finally:
+            done.set()
+
+
 # --- Simulated nodes --------------------------------------------------------------------------------------------------
 
 
 @dataclass
 class Stops:
-    """The times at which the rooms have started their clean-up, and the seconds that each clean-up takes."""
+    """The times at which the rooms have started their clean-up, and the seconds that each clean-up takes.
+
+    ``notes`` has the nodes on which calls of `Room.note` have finished.
+    """
 
     seconds: float = 0.0
     times: dict[str, float] = field(default_factory=dict)
+    notes: list[str] = field(default_factory=list)
 
 
 class Room(Actor):
@@ -116,6 +167,10 @@ class Room(Actor):
     @reentrant
     async def think(self, seconds: float) -> str:
         return await self.where(seconds)
+
+    @reentrant
+    async def note(self, seconds: float) -> None:
+        self._stops.notes.append(await self.where(seconds))
 
     @reentrant
     async def follow(self) -> AsyncIterator[str]:
@@ -225,14 +280,47 @@ def test_long_call_gets_its_drain_timeout_from_the_start_of_the_leave() -> None:
 
 
 @pytest.mark.usefixtures("slow_turns")
-def test_new_stream_of_a_waiting_shard_starts_on_the_next_owner() -> None:
+@pytest.mark.parametrize("caller", ["node", "client"])
+def test_new_stream_of_a_waiting_shard_starts_soon_on_the_next_owner(caller: str) -> None:
+    """S16."""
+
+    async def check(leave: Leave) -> None:
+        async with ClusterClient([("n1", PORT)], NAME, env=leave.nodes.sim.env("web")) as client:
+            reader = client if caller == "client" else leave.nodes.systems["n1"]
+            room = reader.proxy(Room, leave.ids[-1])
+            await room.where()
+            leave.start()
+            await anyio.sleep(0.5)
+            async with reader.stream(room.follow) as stream:
+                assert await anext(stream) == "n1"
+            assert anyio.current_time() < leave.started + 4
+
+    run_leave(check, clean_up=1.5)
+
+
+@pytest.mark.usefixtures("slow_turns")
+def test_late_tell_of_a_reentrant_method_runs_on_the_next_owner() -> None:
     """S16."""
 
     async def check(leave: Leave) -> None:
         leave.start()
-        await anyio.sleep(0.5)
-        async with leave.nodes.systems["n1"].stream(leave.room(-1).follow) as stream:
-            assert await anext(stream) == "n1"
+        await anyio.sleep(15)
+        leave.nodes.systems["n1"].tell(leave.room(-1).note, 8)
+        await anyio.sleep(11)
+        assert leave.stops.notes == ["n1"]
+
+    run_leave(check, clean_up=1.5)
+
+
+@pytest.mark.usefixtures("slow_turns")
+def test_stop_of_a_type_moves_all_its_shards_together() -> None:
+    async def check(leave: Leave) -> None:
+        system = leave.nodes.systems["n2"]
+        started = anyio.current_time()
+        rooms = runtime_of(system).lookup("/Room")
+        assert rooms is not None
+        await system.stop(rooms)
+        assert max(leave.stops.times.values()) < started + 0.1
 
     run_leave(check, clean_up=1.5)
 

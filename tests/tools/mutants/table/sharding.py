@@ -207,7 +207,7 @@ MUTANTS = [
         "S16",
         "a large node stops all its shards together",
         "cluster/sharding/test_turns.py::test_shard_serves_until_its_turn",
-        ("MoveQueue.add", "is_empty or ...", "True"),
+        ("MoveQueue.add", "is_empty or has_room or ...", "True"),
     ),
     mutant(
         "S16-long-work",
