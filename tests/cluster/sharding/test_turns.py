@@ -38,7 +38,7 @@ def small_bound(monkeypatch: pytest.MonkeyPatch) -> None:
 
 class Lamp(Actor):
     async def where(self) -> str:
-        return self.ctx.cluster.node_id
+        return self.ctx.cluster.self_node.node_id
 
 
 class Account(Entity[int], num_shards=SHARDS):
@@ -110,7 +110,7 @@ class SlowLamp(Lamp):
     @resource
     async def _connection(self) -> AsyncIterator[None]:
         yield
-        if self.ctx.cluster.node_id == "old":
+        if self.ctx.cluster.self_node.node_id == "old":
             self.closing.append(self.ctx.id)
             await self.all_are_closing.wait()
 
@@ -162,7 +162,7 @@ class Room(Actor):
 
     async def where(self, seconds: float = 0.0) -> str:
         await anyio.sleep(seconds)
-        return self.ctx.cluster.node_id
+        return self.ctx.cluster.self_node.node_id
 
     @reentrant
     async def think(self, seconds: float) -> str:
@@ -175,7 +175,7 @@ class Room(Actor):
     @reentrant
     async def follow(self) -> AsyncIterator[str]:
         while True:
-            yield self.ctx.cluster.node_id
+            yield self.ctx.cluster.self_node.node_id
             await anyio.sleep(1)
 
     @resource

@@ -26,7 +26,7 @@ Homes = list[tuple[str, str]]
 
 class Room(Actor):
     async def where(self) -> str:
-        return self.ctx.cluster.node_id
+        return self.ctx.cluster.self_node.node_id
 
     async def close(self) -> None:
         self.ctx.passivate()

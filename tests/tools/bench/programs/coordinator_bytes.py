@@ -103,5 +103,5 @@ async def measure(size: int, shards: int, sim: Simulation) -> Result:
 
 if __name__ == "__main__":
     logging.disable(logging.WARNING)
-    for nodes in map(int, sys.argv[1:] or SIZES):
-        print_result(simulate(partial(measure, nodes, SHARDS), seed=1).value)
+    for argument in map(int, sys.argv[1:] or SIZES):
+        print_result(simulate(partial(measure, argument, SHARDS), seed=1).value)
