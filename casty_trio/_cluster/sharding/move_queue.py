@@ -6,7 +6,7 @@ node moves about `MAX_MOVING` entities at a time, of all types together. Its oth
 
 | A waiting shard | Starts to prepare |
 | --- | --- |
-| usually | when the shards that need the processor contain fewer than `MAX_MOVING` entities |
+| usually | when it and the shards that need the processor have at most `MAX_MOVING` entities, or it is alone |
 | has long work | at the next scan, so that this work gets all the time of the move |
 | gets a call that the leave might cancel | immediately, so that the call goes to the next owner (`Region.review_call`) |
 | belongs to a region that is out of time | immediately (`Region.must_hurry`) |
@@ -30,7 +30,7 @@ from casty_trio._cluster.sharding.entities.move_preparation import SCAN_INTERVAL
 from casty_trio._cluster.sharding.move_timeouts import CHECK_INTERVAL, CHECK_SHARE
 
 MAX_MOVING: Final = 1_000
-"""No further shard gets a turn while the moving shards that need the processor contain this number of entities."""
+"""The number of entities in the moving shards that need the processor. A larger shard moves alone."""
 
 IDLE_CHECKS: Final = 5
 """A shard does not need the processor if none of its entities has waited for it in this number of checks in a row.
@@ -93,7 +93,7 @@ class MoveQueue:
         """The time at which `tick` is due."""
         if not self._waiting:
             return math.inf
-        return -math.inf if self._moving < MAX_MOVING else self._check_at
+        return -math.inf if self._has_room_for_next() else self._check_at
 
     def add(self, region: MovingRegion, shard: int) -> None:
         """Let a shard prepare for its move, now or when its turn has come."""
@@ -106,7 +106,7 @@ class MoveQueue:
 
         # Only this shard may start here. The region may have pending effects that cancel the moves of other shards.
         is_empty = region.count_entities(shard) == 0
-        has_room = is_first and self._moving < MAX_MOVING
+        has_room = is_first and self._has_room_for_next()
         if is_empty or has_room or region.must_hurry:
             self.start_turn(region, shard)
 
@@ -130,8 +130,12 @@ class MoveQueue:
         """Prepare the shards whose turn has come, and those that cannot wait for it."""
         if now >= self._check_at:
             self._check(now)
-        while self._waiting and self._moving < MAX_MOVING:
+        while self._waiting and self._has_room_for_next():
             self.start_turn(*next(iter(self._waiting)))
+
+    def _has_room_for_next(self) -> bool:
+        region, shard = next(iter(self._waiting))
+        return self._moving == 0 or self._moving + region.count_entities(shard) <= MAX_MOVING
 
     def _check(self, now: float) -> None:
         self._weigh_turns()

@@ -18,6 +18,7 @@ from casty_trio.errors import RequestRefusedError, SettingsError
 from casty_trio.settings import AccessSettings
 from casty_trio.testing import Simulation
 from tests.cluster.membership.simulated_clusters import NAME, PORT, cluster, run
+from tests.helpers.internals import node_of_actor
 
 IDS = sorted(f"{tenant}-{number}" for tenant in ("acme", "zeta") for number in range(60))
 
@@ -26,7 +27,7 @@ Homes = list[tuple[str, str]]
 
 class Room(Actor):
     async def where(self) -> str:
-        return self.ctx.cluster.self_node.node_id
+        return node_of_actor(self)
 
     async def close(self) -> None:
         self.ctx.passivate()
