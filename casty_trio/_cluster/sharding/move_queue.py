@@ -26,11 +26,13 @@ from typing import Final, Protocol, TypeAlias
 
 from casty_trio._actors.hosting.deferred_messages import LONG_WORK
 from casty_trio._base.event_loop import current_time
-from casty_trio._cluster.sharding.entities.move_preparation import SCAN_INTERVAL
 from casty_trio._cluster.sharding.move_timeouts import CHECK_INTERVAL, CHECK_SHARE
 
 MAX_MOVING: Final = 1_000
 """The number of entities in the moving shards that need the processor. A larger shard moves alone."""
+
+SCAN_INTERVAL: Final = 0.5
+"""Seconds between two searches for long work in the waiting shards."""
 
 IDLE_CHECKS: Final = 5
 """A shard does not need the processor if none of its entities has waited for it in this number of checks in a row.
