@@ -82,6 +82,7 @@ async def test_exception_of_a_signal_that_arrives_during_a_collection_is_raised(
         __del__ = staticmethod(partial(ctypes.PyDLL(None)["raise"], signal.SIGUSR1))
 
     def collect() -> None:
+        gc.collect()  # the finalizers of other garbage would ignore the exception
         SignallingGarbage()
         gc.collect()
         time.sleep(0)

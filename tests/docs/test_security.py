@@ -187,6 +187,7 @@ ATTEMPTS: dict[str, list[Attempt]] = {
         lambda peer: peer.api.inspector.top(),
         lambda peer: peer.api.inspector.entity("Notebook", "ann"),
         lambda peer: peer.api.inspector.tree(),
+        lambda peer: peer.api.inspector.running("Notebook"),
         lambda peer: peer.api.inspector.network(),
         lambda peer: peer.api.inspector.dead_letters(),
         lambda peer: peer.api.inspector.set_aside(),

@@ -54,7 +54,8 @@ class GcPauses:
     def start(self) -> None:
         """Record the collections until `stop` is called."""
         self._callback = sampling_callback(self._samples)
-        gc.callbacks.append(self._callback)
+        # It comes first, because the watchdog's thread can run during another callback, and must find the sample then.
+        gc.callbacks.insert(0, self._callback)
 
     def stop(self) -> None:
         if self._callback is not None and self._callback in gc.callbacks:
