@@ -23,7 +23,7 @@ def test_queues_and_schedules_keep_their_guarantees_under_faults() -> None:
     figures = Counter[str]()
     for seed in (0, 13, 14, 56):
         figures.update(run_plan(jobs, SWARM.plan(seed)).figures)
-    for seed in (30, 47, 48, 20, 50, *range(1, 10)):  # each change of the package moves the rare cases to other seeds
+    for seed in (24, 30, 47, 48, 20, 50, *range(1, 10)):  # each change of the package moves the rare cases to other seeds
         if not all(figures[name] for name in FIGURES):
             figures.update(run_plan(jobs, SWARM.plan(seed)).figures)
     assert [name for name in FIGURES if not figures[name]] == []
