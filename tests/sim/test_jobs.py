@@ -19,11 +19,11 @@ FIGURES = (
 def test_queues_and_schedules_keep_their_guarantees_under_faults() -> None:
     """F1, F2, J1, J2, J3, J4, J7."""
     # In 13, commits arrive late. In 14, a clock is wrong. In 56, a node is removed between a commit and its step.
-    # In 0, a node joins after a schedule has started a workflow.
+    # In 0, a node joins after a schedule has started a workflow. In 20, a workflow waits behind a deleted one.
     figures = Counter[str]()
-    for seed in (0, 13, 14, 56):
+    for seed in (0, 13, 14, 20, 56):
         figures.update(run_plan(jobs, SWARM.plan(seed)).figures)
-    for seed in (24, 30, 47, 48, 20, 50, *range(1, 10)):  # each change of the package moves the rare cases to other seeds
+    for seed in (24, 30, 47, 48, 50, *range(1, 10)):  # each change of the package moves the rare cases to other seeds
         if not all(figures[name] for name in FIGURES):
             figures.update(run_plan(jobs, SWARM.plan(seed)).figures)
     assert [name for name in FIGURES if not figures[name]] == []
