@@ -13,6 +13,8 @@ from casty_trio.testing import SimulatedEnv
 from tests.helpers import run_results
 from tests.helpers.fault_plans.runner import Bench
 from tests.sim import swarm
+from tests.sim.clustered import clustered_with_crashes
+from tests.sim.turns import turns_in_odd_seeds
 
 HERE = "tests.sim.test_swarm"
 
@@ -108,3 +110,10 @@ def test_seed_with_different_digests_is_a_failure(tmp_path: Path) -> None:
 def test_all_invariants_hold_for_a_few_seeds() -> None:
     """L4, L6, W5."""
     assert swarm.main(["--seeds", "100..102"]) == 0
+
+
+@pytest.mark.long
+def test_watch_may_end_when_both_nodes_move_to_a_larger_cluster() -> None:
+    """In this seed, the watcher joins the other cluster first, and does not find the watched node among the members."""
+    with turns_in_odd_seeds(273):
+        assert swarm.run_seed(clustered_with_crashes, swarm.SWARM, 273)["failure"] is None
