@@ -288,7 +288,8 @@ class ShardingSettings(SettingsSection):
             25 s, which fits into the 30 s that Kubernetes gives a pod.
         rebalance_interval: time between two calls of the allocation strategy, and the delay after a change of the members.
         buffer: maximum number of messages of one type that a node keeps while the owner of their shard is unknown, or while
-            the ids of remembered entities are being stored. Further ones become dead letters.
+            the ids of remembered entities are being stored. Further ones become dead letters. The buffer is also full when
+            its messages take 128 MiB.
     """
 
     retry: Interval = 0.5
@@ -389,6 +390,7 @@ class SingletonSettings(SettingsSection):
         retry: time between two requests of a node that wants to run a singleton, or to find it.
         buffer: maximum number of messages for one singleton that a node keeps while no node runs it, or while the
             connection to its node is full; 0 for none. If there is no room, `tell` creates dead letters and `send` waits.
+            The buffer is also full when its messages take 128 MiB.
         stop_timeout: time in which a moving singleton may handle its waiting messages. Messages that are left move with it.
             After its ``stop_message``, it has the same time again to stop. Then it is stopped like any actor, within
             `ActorSettings.grace`.

@@ -12,8 +12,8 @@ from typing import Any
 from casty_trio.errors import CastyError
 
 
-def import_object(name: str) -> Any:
-    """Import ``module:name``. Modules in the current folder are found, too.
+def import_object(name: str, *, may_be_module: bool = False) -> Any:
+    """Import ``module:name``, or with ``may_be_module`` also ``module``. Modules in the current folder are found, too.
 
     Raises:
         SystemExit: it does not exist. The exit code is 2, as for other mistakes on the command line.
@@ -30,6 +30,8 @@ def import_object(name: str) -> Any:
     except ModuleNotFoundError as error:
         if not f"{module}.".startswith(f"{error.name}."):  # the module exists, and imports one that is missing
             raise
+    if may_be_module and found is not None and name == module:
+        return found
     if not hasattr(found, inner):
         sys.stderr.write(
             f"{name} names no class or function: write MODULE:NAME, as in shop:Cart for Cart in shop.py. "

@@ -66,7 +66,7 @@ STORE: Final = (
 def add_state_commands(commands: Subcommands) -> Subcommands:
     """Add the command ``state`` with its basic subcommands. Returns the object to which further subcommands are added."""
     state = commands.add_parser("state", help="look into a store of durable actors")
-    kinds = state.add_subparsers(required=True, metavar="COMMAND")
+    kinds = Subcommands(state)
     parsers: dict[str, argparse.ArgumentParser] = {}
     for name, run, help_text in (
         ("ls", list_states, "print the actors and workflows of the store"),
@@ -87,7 +87,7 @@ def add_state_commands(commands: Subcommands) -> Subcommands:
             parser.add_argument("--json", action="store_true", help="as JSON, for programs")
     _add_copy(kinds)
     parsers["ls"].add_argument("type", nargs="?", metavar="TYPE", help="a sharded type; without it, all")
-    parsers["show"].add_argument("entity", metavar="TYPE/ID", help="the actor; /ID for one that is no entity")
+    parsers["show"].add_argument("entity", metavar="TYPE/ID", help="the actor; /ID for one that is not an entity")
     for name in ("retry", "discard"):
         parsers[name].add_argument(
             "positions", type=int, nargs="+", metavar="NUMBER", help="numbers of the messages, from 'state messages'"
@@ -436,13 +436,13 @@ async def _events(
 
 
 def parse_entity(text: str) -> tuple[str, str]:
-    """Split ``TYPE/ID`` into the two parts of a key in the store. The type is empty for an actor that is no entity.
+    """Split ``TYPE/ID`` into the two parts of a key in the store. The type is empty for an actor that is not an entity.
 
     The type ``shared data`` selects the rows that contain the shared values.
     """
     kind, slash, entity_id = text.partition("/")
     if not slash or not entity_id:
-        raise SettingsError(f"{text!r} is not an entity: write TYPE/ID, or /ID for an actor that is no entity")
+        raise SettingsError(f"{text!r} is not an entity: write TYPE/ID, or /ID for an actor that is not an entity")
     return (storage.KIND if f"/{kind}" == storage.KIND else kind), entity_id
 
 

@@ -46,6 +46,10 @@ DISCOVERY_TIMEOUT: Final = 60.0
 NEXT_DIAL: Final = 1.0
 """Seconds after which the next contact point is dialled, too, if one has not replied."""
 
+NEXT_REDIAL: Final = 0.25
+"""The same in a reconnect. Behind a load balancer, the members may never reply to a dial at their own addresses. The client
+has to reach the balancer's address before the end of its block gives up the buffered tells."""
+
 QUIET_REFUSALS: Final = frozenset({"", "closed", "timeout", "busy", "store"})
 """Codes of refusals that are usual while a node stops or starts. An empty one means that the node cannot be reached."""
 
@@ -224,12 +228,29 @@ class ContactFinder:
         return failed
 
     async def _dial_all(self, errors: dict[str, Exception], *, is_first: bool) -> tuple[Contact, Link] | None:
-        """Dial each contact point once, and return the first that accepts, with its connection; None if none does.
+        """Dial the contact points, and return the first that accepts, with its connection. None if each has failed once.
 
-        The next dial starts after a failure, or after `NEXT_DIAL` seconds, so dials may overlap. Failures are put into
-        ``errors`` by address. ``is_first`` marks the client's first connect, which logs no failures for `PATIENCE` seconds.
+        The next dial starts after a failure, or after `NEXT_DIAL` or `NEXT_REDIAL` seconds, so dials may overlap. Failures
+        are put into ``errors`` by address. ``is_first`` marks the client's first connect, which logs no failures for
+        `PATIENCE` seconds.
         """
         links: list[tuple[Contact, Link]] = []
+        unanswered = set(self.points)
+
+        async def keep_dialing(contact: Contact, failed: anyio.Event) -> None:
+            await dial(contact, failed)
+            unanswered.discard(contact)
+            # The round ends with the last first dial, so repeated dials delay neither the next round nor the discovery.
+            if not unanswered:
+                tasks.cancel_scope.cancel()
+
+            # A load balancer may have chosen the leaving node. Its next dial must not wait for members that never reply.
+            may_be_balancer = contact in self.seeds and contact not in self._members
+            attempts = 0
+            while unanswered and may_be_balancer and not is_first:
+                attempts += 1
+                await anyio.sleep(RETRY.delay(attempts, self._runtime.env.rng))
+                await dial(contact, failed)
 
         async def dial(contact: Contact, failed: anyio.Event) -> None:
             place = format_address(*contact)
@@ -241,19 +262,16 @@ class ContactFinder:
                 tasks.cancel_scope.cancel()
             except (OSError, HandshakeError) as error:
                 errors[place] = error
-                # If all refuse the first connection, it fails immediately with the reasons, so they need not be logged.
-                logs_later = is_first or getattr(error, "code", "") in QUIET_REFUSALS
-                if not logs_later or anyio.current_time() >= self.lost_at + PATIENCE:
-                    reason = describe_dial_error(error)
-                    self._throttled_log.warning((place, reason), "no connection to %s: %s", place, reason)
+                self._log_failed_dial(place, error, is_first=is_first)
                 failed.set()
 
         try:
             async with anyio.create_task_group() as tasks:
                 for contact in self.candidates():
                     failed = anyio.Event()
-                    tasks.start_soon(dial, contact, failed, name=f"casty_trio client (dials {format_address(*contact)})")
-                    with anyio.move_on_after(NEXT_DIAL):
+                    name = f"casty_trio client (dials {format_address(*contact)})"
+                    tasks.start_soon(keep_dialing, contact, failed, name=name)
+                    with anyio.move_on_after(NEXT_DIAL if is_first else NEXT_REDIAL):
                         await failed.wait()
             return links.pop(0) if links else None
         except BaseExceptionGroup as group:  # Ctrl-C must leave the client's block as a KeyboardInterrupt
@@ -261,6 +279,13 @@ class ContactFinder:
         finally:
             for _, link in links:  # two have replied at the same time, or this call is cancelled
                 await discard_link(link, "another contact replied")
+
+    def _log_failed_dial(self, place: str, error: OSError | HandshakeError, *, is_first: bool) -> None:
+        # If all refuse the first connection, it fails immediately with the reasons, so they need not be logged.
+        logs_later = is_first or getattr(error, "code", "") in QUIET_REFUSALS
+        if not logs_later or anyio.current_time() >= self.lost_at + PATIENCE:
+            reason = describe_dial_error(error)
+            self._throttled_log.warning((place, reason), "no connection to %s: %s", place, reason)
 
     async def _discover(self, discovery: Lookup, errors: dict[str, Exception], *, is_first: bool) -> bool:
         """Update the contact points from the discovery, and return whether it has found a node.

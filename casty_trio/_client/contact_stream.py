@@ -14,20 +14,23 @@ to other nodes. Newer messages must not overtake them through the next contact, 
 sends ``RELAY_DONE``, or else `REDIRECT` seconds after the last message. The client closes the connection when the relay is
 over and all asks have their replies, or after `LAST_REPLIES_TIMEOUT`. The end of the block leads from each state to CLOSED.
 
-| state       | a new tell                 | an ask that was written   | the end of the block, if tells are unsent |
-| ----------- | -------------------------- | ------------------------- | ----------------------------------------- |
-| SEARCHING   | is buffered (1)            | has ended (3)             | waits for CONNECTED (4)                   |
-| SUBSCRIBING | is buffered (1)            | has ended (3)             | waits for CONNECTED (4)                   |
-| CONNECTED   | is queued for writing (2)  | waits for its reply       | writes them, within ``close_timeout``     |
-| LEAVING     | is buffered (2)            | waits for its reply       | waits for CONNECTED (4)                   |
-| PAUSING     | is buffered (2)            | has ended (3)             | waits for CONNECTED (4)                   |
-| CLOSED      | is dropped, with a warning | fails with the connection | drops the remaining ones, with a warning  |
+| state       | a new tell      | a tell that was written | an ask that was written   | the end, if tells are unsent |
+| ----------- | --------------- | ----------------------- | ------------------------- | ---------------------------- |
+| SEARCHING   | is buffered (1) | may be lost (5)         | has ended (3)             | waits for CONNECTED (4)      |
+| SUBSCRIBING | is buffered (1) | may be lost (5)         | has ended (3)             | waits for CONNECTED (4)      |
+| CONNECTED   | is queued (2)   | is on its way           | waits for its reply       | writes them (7)              |
+| LEAVING     | is buffered (2) | is relayed              | waits for its reply       | waits for CONNECTED (4)      |
+| PAUSING     | is buffered (2) | is relayed              | has ended (3)             | waits for CONNECTED (4)      |
+| CLOSED      | is dropped (6)  | may be lost (5)         | fails with the connection | drops them (6)               |
 
 1. After `ClientSettings.buffer` tells, each further one drops the oldest, with a warning. If the search follows LEAVING,
    this count starts only after `LAST_SEARCH` seconds.
 2. Only the bytes of `LinkSettings.queue` limit these tells. Beyond that, tells are dropped with a warning.
 3. When its connection ended, it has failed with `OutcomeUnknownError`, or was sent again if its entity is durable.
 4. It gives up `LAST_SEARCH` seconds after the start of the search, and after `CONTACT_CHANGE_TIMEOUT` in total.
+5. The client never writes a tell twice. If a connection has ended before the node confirmed its bytes, a warning says so.
+6. With a warning.
+7. Within ``close_timeout``.
 
 A new ask takes the same way as a tell, and waits until its own timeout. `send` waits for room instead of dropping a tell.
 The buffer is written in order on entering CONNECTED. The end of the block goes to CLOSED without waiting if no tell is

@@ -8,15 +8,17 @@ A leaving node *relays* the client's last messages to other nodes. Newer message
 so they wait. The relay is over when the node sends ``RELAY_DONE``, or after `REDIRECT` seconds. A failed dial, or the end of
 the connection, leads from each state to REDIRECTED. The stream never reconnects: `StreamRouter` creates a new one.
 
-| state      | a new tell               | an ask that was written | the end of the block, if tells are unsent   |
-| ---------- | ------------------------ | ----------------------- | ------------------------------------------- |
-| DIALING    | is buffered              | does not exist yet      | goes to REDIRECTED without waiting          |
-| CONNECTED  | is queued for writing    | waits for its reply     | writes them, within ``close_timeout``       |
-| LEAVING    | is buffered (1)          | waits for its reply     | waits for REDIRECTED                        |
-| REDIRECTED | goes to the contact (1)  | waits for its reply (2) | finds none, because the contact has them    |
+| state      | a new tell              | a tell that was written | an ask that was written | the end, if tells are unsent |
+| ---------- | ----------------------- | ----------------------- | ----------------------- | ---------------------------- |
+| DIALING    | is buffered             | does not exist yet      | does not exist yet      | goes to REDIRECTED           |
+| CONNECTED  | is queued               | is on its way           | waits for its reply     | writes them (4)              |
+| LEAVING    | is buffered (1)         | is relayed              | waits for its reply     | waits for REDIRECTED         |
+| REDIRECTED | goes to the contact (1) | may be lost (3)         | waits for its reply (2) | the contact has them         |
 
 1. A message for a plain actor is still written as long as the connection lasts, because that actor exists only on this node.
 2. When the connection ends, the ask fails with `OutcomeUnknownError`, or is sent again if its entity is durable.
+3. The client never writes a tell twice. If the connection has ended before the node confirmed its bytes, a warning says so.
+4. Within ``close_timeout``.
 
 The buffer is written in order on entering CONNECTED, and passed to the contact's stream on entering REDIRECTED. A tell that
 exceeds `LinkSettings.queue` is dropped with a warning. So are all buffered tells if a cancel scope ends the block.

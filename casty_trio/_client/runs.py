@@ -26,7 +26,7 @@ from casty_trio._stores.member_directory import StoreDirectory
 from casty_trio._wire.transport import messages
 from casty_trio._wire.transport.frames import FrameKind
 from casty_trio._workflows.handles.requests import REQUEST_TIMEOUT, AwaitEnd, RunReply, RunRequest
-from casty_trio._workflows.handles.stored_runs import StoreCall, StoredRuns
+from casty_trio._workflows.handles.stored_runs import UNSERVED, StoreCall, StoredRuns
 from casty_trio._workflows.hints import Hint
 from casty_trio.errors import (
     AskTimeoutError,
@@ -113,7 +113,7 @@ class ClientRuns:
         return None
 
     async def _ask_contact(self, request: RunRequest, deadline: float) -> RunReply | None:
-        """Ask once, and return None after a failure that may pass."""
+        """Ask once. Returns None if the request has to be repeated, for example after a failure that may pass."""
         clock = self._runtime.actors.clock
         frame = messages.RunFrame(0, None, messages.pack(request))
         try:
@@ -122,7 +122,12 @@ class ClientRuns:
         except (AskTimeoutError, MailboxFullError, OutcomeUnknownError, OverloadedError):
             await anyio.sleep_until(min(clock() + PAUSE, deadline))
             return None
-        return messages.unpack(RunReply, reply)
+
+        unpacked = messages.unpack(RunReply, reply)
+        if unpacked.is_unserved and isinstance(request, AwaitEnd):
+            log.warning(UNSERVED, request.kind)
+            return None
+        return unpacked
 
     def _send_hint(self, hint: Hint) -> None:
         if self._contact.link is not None:

@@ -22,7 +22,7 @@ class StateClaim(msgspec.Struct, frozen=True):
     """The right to write the state of one actor, or to change which entities of one shard are running.
 
     Attributes:
-        kind: name of the sharded type; empty for an actor that is no entity; ``<type>/running`` for a shard. Kinds
+        kind: name of the sharded type; empty for an actor that is not an entity; ``<type>/running`` for a shard. Kinds
             with a slash belong to the system, and their rows are never removed.
         entity_id: id of the entity, or of the actor. Ids and tags have at most 1 000 bytes in UTF-8, and no NUL characters.
             For a shard, it is the number of the shard and the number of shards.
@@ -74,7 +74,7 @@ class Deletion(msgspec.Struct, frozen=True):
 
     Attributes:
         position: number of the notice.
-        kind: name of the actor's sharded type; empty for an actor that is no entity.
+        kind: name of the actor's sharded type; empty for an actor that is not an entity.
         entity_id: id of the actor.
         revision: revision of the row after the deletion; 0 if there is no row.
     """
@@ -89,7 +89,7 @@ class StoredMessage(msgspec.Struct, frozen=True):
     """A message that waits in the store for an actor.
 
     Attributes:
-        kind: name of the recipient's sharded type; empty for an actor that is no entity.
+        kind: name of the recipient's sharded type; empty for an actor that is not an entity.
         entity_id: id of the recipient.
         message: the encoded message.
         name: name of the timer that has sent it; empty for a message of another actor.
@@ -152,7 +152,7 @@ class DueMessage(msgspec.Struct, frozen=True):
     """A stored message that is due, without its content.
 
     Attributes:
-        kind: name of the recipient's sharded type; empty for an actor that is no entity.
+        kind: name of the recipient's sharded type; empty for an actor that is not an entity.
         entity_id: id of the recipient.
         due: the time from which it is due, in the form of the database.
         position: number of the message in the store.
@@ -263,7 +263,7 @@ class StoredEvent(msgspec.Struct, frozen=True):
 
     Attributes:
         position: number of the event among all events of the store, in the order of the commits. There may be gaps.
-        kind: name of the actor's sharded type; empty for an actor that is no entity.
+        kind: name of the actor's sharded type; empty for an actor that is not an entity.
         entity_id: id of the actor.
         revision: number of the event among those of its actor, from 1. A deletion of the state leaves a gap.
         at: time of the commit, in seconds since 1970.

@@ -568,7 +568,7 @@ class SqlStore(StateStore):
                 await anyio.sleep(LOCKED_PAUSE)
 
     async def move(self, actor_id: str, kind: str, entity_id: str, *, force: bool = False) -> bool:
-        """Give the state, the events and the timers of an actor that is no entity to an entity, in one transaction.
+        """Give the state, the events and the timers of an actor that is not an entity to an entity, in one transaction.
 
         Parameters:
             actor_id: the ``entity_id=`` of the actor.

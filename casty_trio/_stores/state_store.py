@@ -227,7 +227,7 @@ class StateStore(MemberStore):
         Events up to the highest deleted revision (`StoredHistory.deleted`) are left out, even if their rows still exist.
 
         Parameters:
-            kind: name of the actor's sharded type; empty for an actor that is no entity.
+            kind: name of the actor's sharded type; empty for an actor that is not an entity.
             entity_id: id of the actor.
             after: the revision of the last event that the caller has; 0 for none.
             limit: the largest number of events.

@@ -169,7 +169,7 @@ class _ProjectOutbox(Outbox):
             await insert_rows(driver, table("casty_outbox"), messages)
         elif hasattr(mail, "outbox") and any(map(_is_for_tests, db.connections.all())):
             # The test runner migrates one database after the other, and that of the store is still the real one.
-            _log.warning("a test has enqueued work while %r is no test database, so it is discarded", connection().alias)
+            _log.warning("a test has enqueued work while %r is not a test database, so it is discarded", connection().alias)
         else:
             target = _outbox_table(connection().vendor, _location(), _schema())
             if target is not self._checked and _uses_default_schema():  # a web server runs no system checks

@@ -54,7 +54,7 @@ def run_enqueued(
         serve: gets the system, and serves entities and the workflows whose constructors have arguments.
 
     Raises:
-        UsageError: the database is no test database, or a job or workflow was started that a node would not find.
+        UsageError: the database is not a test database, or a job or workflow was started that a node would not find.
 
     Examples:
         >>> result = send_invoice.enqueue(order.pk)

@@ -105,7 +105,7 @@ def _mistake_in(payload: object, pending: DeferredToolRequests) -> str:
     try:
         results = _RESULTS.validate_python(payload)
     except (ValueError, TypeError) as error:
-        return f"it is no DeferredToolResults: {error}"[:1_000]
+        return f"it is not a DeferredToolResults: {error}"[:1_000]
     approvals, calls = ({call.tool_call_id for call in each} for each in (pending.approvals, pending.calls))
     described = {*results.metadata, *results.answered_by}
     if set(results.approvals) == approvals and set(results.calls) == calls and described <= approvals | calls:

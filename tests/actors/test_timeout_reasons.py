@@ -56,7 +56,8 @@ async def test_timeout_in_the_mailbox_counts_only_earlier_messages(ahead: int) -
         tasks.start_soon(tell_later)
         error = await timeout_of(system, ref)
     assert error.waited_for == "mailbox"
-    assert f"behind {ahead} others, and the actor has been handling one message for 3.0 s (Work {HANGS_AT})" in str(error)
+    place = f"at place {ahead + 1} of {ahead + 2}"
+    assert f"{place}, and the actor has been handling one message for 3.0 s (Work {HANGS_AT})" in str(error)
 
 
 async def test_asks_that_time_out_together_have_their_own_positions() -> None:
@@ -115,3 +116,16 @@ async def test_timeout_during_a_slow_restart_names_the_line_of_the_hook() -> Non
         ref.tell(Work())
         error = await timeout_of(system, ref)
     assert "waits to restart (at test_timeout_reasons.py:" in str(error)
+
+
+async def test_timeout_in_the_handler_gives_the_length_of_the_queue() -> None:
+    async def tell_later() -> None:
+        await anyio.sleep(1)
+        for _ in range(150):
+            ref.tell(Work())
+
+    async with ActorSystem() as system, anyio.create_task_group() as tasks:
+        ref = system.spawn(Behaviors.receive(hang))
+        tasks.start_soon(tell_later)
+        error = await timeout_of(system, ref)
+    assert "its handler has been running for 2.0 s, and 150 more messages wait for the actor" in str(error)

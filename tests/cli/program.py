@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 import anyio
 
-from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem, ServiceKey
+from casty_trio import Actor, ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem, ServiceKey
 
 not_callable = 1
 
@@ -142,3 +142,13 @@ def victim(entity_id: str) -> Behavior[Harm]:
 
 def spawn_victim(system: ClusteredActorSystem) -> None:
     system.spawn(Behaviors.sharded(victim, num_shards=1), "victim")
+
+
+class Room(Actor):
+    async def name(self) -> str:
+        return self.ctx.id
+
+
+class RoomWithDatabase(Room):
+    def __init__(self, database: object) -> None:
+        self._database = database

@@ -370,7 +370,7 @@ def test_failing_command_prints_the_reason(
     assert reason in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("name", ["nowhere:run", "tests.cli.program:nothing", "tests.cli.program", "./program.py:run"])
+@pytest.mark.parametrize("name", ["nowhere:run", "tests.cli.program:nothing", "nowhere", "./program.py:run"])
 @pytest.mark.parametrize("command", ["node", "publish news --contact a:1"])
 def test_mistyped_function_or_class_is_explained_in_one_line(
     command: str, name: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch

@@ -279,7 +279,7 @@ def test_singleton_becomes_an_entity(location: str, capsys: Capture) -> None:
         (("move", "/tickets", "office/tickets"), "/tickets or office/tickets is running"),
         (("move", "/tickets", "cart/ann", "--force"), "cart/ann has stored something already"),
         (("move", "/missing", "office/tickets"), "has no state of /missing"),
-        (("move", "cart/ann", "cart/bob"), "name the actor that is no entity first"),
+        (("move", "cart/ann", "cart/bob"), "name the actor that is not an entity first"),
         (("delete", "cart/ann", "--all"), "--all needs the name of a sharded type"),
         (("delete", "cart"), "'cart' is not an entity"),
         (("timers", "--limit", "0"), "--limit must be 1 or more"),

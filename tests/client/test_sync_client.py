@@ -331,3 +331,11 @@ def test_limits_of_a_queue_are_changed_and_reset(client: SyncClient) -> None:
     assert [(each.limit, each.limit_per_key) for each in client.queues.list()] == [(1, 3)]
     client.queues.reset_limits("Delivery")
     assert client.queues.info(Delivery).limit_per_key is None
+
+
+def test_timeout_of_a_result_says_what_the_workflow_waits_for(client: SyncClient) -> None:
+    greeting = client.workflow(Greeting, "unanswered")
+    greeting.start("hello")
+    with pytest.raises(WaitTimeoutError, match="after 2 s: it is running, and waits for receive Added"):
+        greeting.result(timeout=2)
+    greeting.cancel()

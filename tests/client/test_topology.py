@@ -49,7 +49,7 @@ def test_state_frame_is_converted_to_a_topology_snapshot() -> None:
     state = messages.StateFrame(1, rows, 1, (messages.ShardTypeState("cart", 2, (0, -1)),))
     assert topology_of(state) == TopologySnapshot((one, two), two, (two,), (("cart", (one, None)),))
     assert topology_of(messages.StateFrame(1, rows, -1, ())).leader is None
-    with pytest.raises(ProtocolError, match="'asleep' is no status"):
+    with pytest.raises(ProtocolError, match="'asleep' is not a status"):
         topology_of(messages.StateFrame(1, (messages.MemberState("n1", "h", 1, 7, "asleep"),), -1, ()))
 
 

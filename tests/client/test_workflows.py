@@ -14,7 +14,7 @@ import pytest
 import trio
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
-from casty_trio import ClusterClient, ClusteredActorSystem
+from casty_trio import ClusterClient, ClusteredActorSystem, Queue
 from casty_trio._stores.runs.records import CommandResult, QueueChange, RunCommand, RunQuery
 from casty_trio._workflows.handles.requests import Apply, ApplyAll, ChangeQueue, Describe, FindRuns, RunRequest
 from casty_trio._workflows.hints import Hint
@@ -210,7 +210,7 @@ async def test_wait_for_a_result_ends_with_its_client(shop: Shop, settings: Clie
 
 
 @simulated
-async def test_wait_for_a_class_that_no_node_serves_is_logged_once(shop: Shop, caplog: pytest.LogCaptureFixture) -> None:
+async def test_node_and_client_log_a_wait_for_an_unserved_class(shop: Shop, caplog: pytest.LogCaptureFixture) -> None:
     class Forgotten(Import):
         pass
 
@@ -219,7 +219,31 @@ async def test_wait_for_a_class_that_no_node_serves_is_logged_once(shop: Shop, c
         assert await client.workflow(Forgotten, "1").start("a")
         with trio.move_on_after(20):
             await client.workflow(Forgotten, "1").result()
-    assert caplog.text.count("result() waits, but no node serves Forgotten") == 1
+    warning = "result() waits, but no node serves Forgotten"
+    assert [name for name, _, text in caplog.record_tuples if warning in text] == ["casty_trio.actors", "casty_trio.client"]
+
+
+@simulated
+async def test_worker_warns_once_of_work_that_no_node_serves(shop: Shop, caplog: pytest.LogCaptureFixture) -> None:
+    class Forgotten(Import):
+        pass
+
+    await shop.start_node()
+    async with shop.client() as client:
+        await client.workflow(Forgotten, "1").start("a")
+    await trio.sleep(100)
+    assert caplog.text.count("workflows or jobs wait, but no node serves Forgotten") == 1
+
+
+@simulated
+async def test_workflow_in_a_queue_waits_first_for_a_node_that_serves_it(shop: Shop) -> None:
+    class Forgotten(Import, queue=Queue(limit=1)):
+        pass
+
+    await shop.start_node()
+    async with shop.client() as client:
+        await client.workflow(Forgotten, "1").start("a")
+        assert (await client.workflow(Forgotten, "1").info()).waits_for[0] == "a node that serves it"
 
 
 @simulated

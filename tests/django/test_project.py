@@ -91,7 +91,7 @@ def test_migration_of_a_test_database_enqueues_nothing_in_a_real_one(tmp_path: P
     (tmp_path / "tests_of_site.py").write_text(
         "import django.test\nclass Tests(django.test.TestCase):\n  def test(self): ..."
     )
-    assert "'tasks' is no test database" in project.manage("test")
+    assert "'tasks' is not a test database" in project.manage("test")
     assert sum(each.stat().st_size for each in tmp_path.glob("tasks.db*")) == 0
 
 

@@ -111,7 +111,7 @@ def trip_of(place: str) -> str:
 
 
 def root_of(trip: str) -> str:
-    """The oldest ancestor of a trip. A successor is no child."""
+    """The oldest ancestor of a trip. A successor is not a child."""
     head, plus, tail = trip.rpartition("+")
     return head + plus + tail.partition("/")[0]
 

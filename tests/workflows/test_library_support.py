@@ -104,7 +104,7 @@ async def test_each_task_receives_the_message_with_its_values(start: Start, enti
     assert await workflow.result() == "['first', 'second']"
 
 
-@pytest.mark.parametrize(("where", "reason"), [({"color": 1}, "'color', which is no attribute"), (bool, "needs a dict")])
+@pytest.mark.parametrize(("where", "reason"), [({"color": 1}, "'color', which is not an attribute"), (bool, "needs a dict")])
 async def test_where_that_nothing_can_match_pauses(start: Start, where: Any, reason: str) -> None:
     with pytest.raises(WorkflowPausedError, match=reason):
         await (await start(lambda ctx: ctx.receive(Verdict, where=where))).result()

@@ -19,7 +19,7 @@ class PersistedEvent(msgspec.Struct, Generic[T], frozen=True):
     Attributes:
         event: the event itself.
         position: number of the event among all events of the store, with gaps. Continue with ``after=position``.
-        shard_type: name of the sharded type; empty for an actor that is no entity.
+        shard_type: name of the sharded type; empty for an actor that is not an entity.
         entity_id: id of the entity, or of the actor.
         revision: number of the event among those of its actor. It grows, and need not start with 1.
         at: time of the commit, in seconds since 1970.

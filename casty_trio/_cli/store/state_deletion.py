@@ -41,12 +41,12 @@ def add_deletion_commands(commands: Subcommands) -> None:
     delete = commands.add_parser("delete", help="delete everything about an actor or a workflow, also while nodes run")
     delete.set_defaults(run=delete_actors)
     delete.add_argument("store", metavar="STORE", help=STORE)
-    delete.add_argument("entity", metavar="TYPE/ID", help="the actor; /ID for one that is no entity; TYPE with --all")
+    delete.add_argument("entity", metavar="TYPE/ID", help="the actor; /ID for one that is not an entity; TYPE with --all")
     delete.add_argument("--all", action="store_true", help="all entities of the type, and all messages for it")
     move = commands.add_parser("move", help="give the state, events and timers of a singleton to an entity")
     move.set_defaults(run=move_actor)
     move.add_argument("store", metavar="STORE", help=STORE)
-    move.add_argument("actor", metavar="/ID", help="the singleton, or another actor that is no entity")
+    move.add_argument("actor", metavar="/ID", help="the singleton, or another actor that is not an entity")
     move.add_argument("entity", metavar="TYPE/ID", help="an entity that has stored nothing yet")
     move.add_argument("--force", action="store_true", help="also if one of them seems to run, because its node has crashed")
 
@@ -122,11 +122,11 @@ async def _wait_forgotten(store: StateStore, keys: Collection[tuple[str, str]]) 
 
 
 def move_actor(options: argparse.Namespace, env: Env) -> None:
-    """Move the stored data of a durable actor that is no entity, such as a singleton, to an entity."""
+    """Move the stored data of a durable actor that is not an entity, such as a singleton, to an entity."""
     actor_kind, actor_id = parse_entity(options.actor)
     kind, entity_id = parse_entity(options.entity)
     if actor_kind or not kind or not is_storable(entity_id):
-        raise SettingsError("name the actor that is no entity first, and then the entity, such as: /tickets office/tickets")
+        raise SettingsError("name the actor that is not an entity first, then the entity, as in: /tickets office/tickets")
 
     async def move(store: StateStore) -> None:
         if not isinstance(store, SqlStore):

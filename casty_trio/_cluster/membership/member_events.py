@@ -153,11 +153,12 @@ class MemberLog:
         self._reported = seeds
         if warns:
             self._next_warning = now + WARNING_INTERVAL
-            self._log.warning("in no cluster after %.0f s: %s", now - self._started, self._progress(seeds))
+            self._log.warning("in no cluster after %.0f s: %s", now - self._started, self.describe(seeds))
         else:
-            self._log.info("waiting for seeds: %s", self._progress(seeds))
+            self._log.info("waiting for seeds: %s", self.describe(seeds))
 
-    def _progress(self, seeds: SurveyProgress) -> str:
+    def describe(self, seeds: SurveyProgress) -> str:
+        """Say how many seeds run, and which are missing."""
         if not seeds.count:
             lookup = f", because {self._lookup_error}" if self._lookup_error else ""
             return f"their addresses are not known yet{lookup}"

@@ -125,7 +125,7 @@ class ShardQueries:
         if slot is None or slot.closed:
             return
         if (shards.shard_type, type(query)) not in self._handlers:
-            slot.fail(RequestRefusedError(f"{shards.shard_type!r} is no served class of entities, so it cannot be read"))
+            slot.fail(RequestRefusedError(f"{shards.shard_type!r} is not a served class of entities, so it cannot be read"))
             return
         slot.carrier = opened = _OpenQuery(slot)
         key = shards, shards.shard_of(entity_id)

@@ -139,6 +139,12 @@ class ShardMessageBuffer:
     def __contains__(self, shard: int) -> bool:
         return shard in self._messages
 
+    def advice(self, setting: str) -> str:
+        """Say for a warning what helps against this full buffer. ``setting`` limits the number of its messages."""
+        if self.load.bytes >= self.load.max_bytes:
+            return f"make the messages smaller, because together they may take only {MAX_HELD_BYTES // 2**20} MiB"
+        return f"raise {setting}"
+
     def __iter__(self) -> Iterator[int]:
         """The shards that have messages here."""
         return iter(list(self._messages))

@@ -126,7 +126,10 @@ class ShardingService:
             function = "daemons" if isinstance(sharded, Daemons) else "sharded"
             raise UsageError(f"entities have mailboxes of their own: pass mailbox= to Behaviors.{function}")
         if name is None:
-            raise UsageError("a sharded type needs a name: clients and other nodes call it by that")
+            raise UsageError(
+                "a sharded type needs a name: clients and other nodes call it by that. An Actor needs neither a name nor a "
+                "factory: pass its class, or Behaviors.of(cls, *args), and let it read self.ctx.id"
+            )
         self._register_messages(sharded, name)
         store: EntityStore | None = DaemonIds(sharded.num_shards) if isinstance(sharded, Daemons) else None
         if sharded.remember_entities:

@@ -85,7 +85,8 @@ class EntityIndex:
         start = f"{self._owner} has {field!r} in index="
         known = {each.name: each.annotation for each in fields_of(state)} if is_data(get_origin(state) or state) else {}
         if field not in known or not field.isidentifier():
-            raise UsageError(f"{start}, which is no field of {name_of(state)}: its fields are {', '.join(known) or 'none'}")
+            names = ", ".join(known) or "none"
+            raise UsageError(f"{start}, which is not a field of {name_of(state)}: its fields are {names}")
         if field in PARAMETERS_OF_FIND:
             raise UsageError(f"{start}, and find() has a parameter of its own with this name: rename the field")
         members = tuple(map(strip_annotation, union_members(known[field])))

@@ -55,7 +55,7 @@ class ClusterRefs:
                     address, dial=True
                 )
             case _:
-                raise DecodeError(f"extension type {code} is no ref")
+                raise DecodeError(f"extension type {code} is not a ref")
 
     def _read_stored_ref(self, code: int, payload: memoryview) -> ActorRef[Any]:
         """Decode a ref in a stored state or event.

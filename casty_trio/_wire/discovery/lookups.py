@@ -222,7 +222,7 @@ def parse_address(text: str, port: int, where: str) -> tuple[str, int]:
             given = tail
     host = host.removeprefix("[").removesuffix("]")
     if not host or not (given.isascii() and given.isdecimal()) or not 0 < int(given) < 65_536:
-        raise DiscoveryError(f"{where}: {text!r:.100} is no host:port")
+        raise DiscoveryError(f"{where}: {text!r:.100} is not a host:port")
     return host, int(given)
 
 

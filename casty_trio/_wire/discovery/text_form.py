@@ -75,7 +75,7 @@ def create_from_text(text: str, kinds: Mapping[str, Callable[..., T]], what: str
     make = kinds.get(kind)
     if make is None or not name or name.startswith("//") or may_contain_password(f"{kind}:{name}"):
         shown = HIDDEN if may_contain_password(text) else repr(kind if make is None else text)
-        raise SettingsError(f"{shown:.50} is no {what}: write KIND:NAME?OPTION=VALUE, with a kind of {', '.join(kinds)}")
+        raise SettingsError(f"{shown:.50} is not a {what}: write KIND:NAME?OPTION=VALUE, with a kind of {', '.join(kinds)}")
     hints = get_type_hints(getattr(make, "__init__") if isinstance(make, type) else make)  # noqa: B009 - mypy refuses `make.__init__`
     options: dict[str, object] = {}
     for part in filter(None, query.split("&")):

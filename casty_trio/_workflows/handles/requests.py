@@ -107,6 +107,8 @@ class RunReply(msgspec.Struct, frozen=True, omit_defaults=True):
 
     Attributes:
         pause: the reason why the workflow is paused; None if it has ended.
+        is_unserved: an early reply to a client's `AwaitEnd`, because no node serves the type. The client logs that, and
+            asks again.
     """
 
     verdict: Verdict = "done"
@@ -117,6 +119,7 @@ class RunReply(msgspec.Struct, frozen=True, omit_defaults=True):
     pause: str | None = None
     found: tuple[FoundRun, ...] = ()
     queues: tuple[QueueRow, ...] = ()
+    is_unserved: bool = False
 
 
 class RunGateway(Protocol):

@@ -51,6 +51,8 @@ REACTION_TIME: Final = 1.0
 UNSERVED_TIME: Final = 5.0
 """Seconds after its start from which an awaited run without a worker is logged. Nodes may still be starting before."""
 
+UNSERVED: Final = "result() waits, but no node serves %s: pass its class to serve on a node"
+
 MAX_TRY_DELAY: Final = 15.0
 """Seconds after the last try of a paused run for which ``result`` expects another one. Workers search each ten seconds."""
 
@@ -276,7 +278,11 @@ class StoredRuns:
                 untaken.add(key[0])
         if untaken:
             for kind in sorted(untaken - await self._served_kinds()):
-                self._log.warning(kind, "result() waits, but no node serves %s: pass its class to serve on a node", kind)
+                self._report_unserved(kind)
+
+    def _report_unserved(self, kind: str) -> None:
+        """Called at each poll while a caller waits for a workflow of a type that no node serves."""
+        self._log.warning(kind, UNSERVED, kind)
 
     # --- Calls of the store -------------------------------------------------------------------------------------------
 

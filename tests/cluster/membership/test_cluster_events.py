@@ -301,7 +301,7 @@ def test_down_refuses_an_unknown_node() -> None:
     async def scenario(sim: Simulation) -> None:
         async with cluster(sim) as nodes:
             await nodes.form("n1")
-            with pytest.raises(UsageError, match="n7 is no member"):
+            with pytest.raises(UsageError, match="n7 is not a member"):
                 nodes.systems["n1"].down("n7")
 
     run(scenario)

@@ -211,12 +211,12 @@ def test_adapter_messages_during_passivation_are_not_lost() -> None:
 
 
 def test_only_entities_can_passivate() -> None:
-    """L14: the error says that the actor is no entity."""
+    """L14: the error says that the actor is not an entity."""
     errors = list[str]()
 
     def receive(ctx: Ctx, message: int) -> None:
         for call in (ctx.passivate, lambda: ctx.entity_info):
-            with pytest.raises(UsageError, match="is no entity") as error:
+            with pytest.raises(UsageError, match="is not an entity") as error:
                 call()
             errors.append(str(error.value))
 

@@ -259,7 +259,7 @@ class Odd:
 @pytest.mark.parametrize(
     ("name", "text"),
     [
-        ("missing", "which is no field of .*Odd: its fields are prefix, tags"),
+        ("missing", "which is not a field of .*Odd: its fields are prefix, tags"),
         ("tags", "cannot be indexed: use a field"),
         ("prefix", "a parameter of its own with this name: rename the field"),
     ],

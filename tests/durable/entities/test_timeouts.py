@@ -135,7 +135,7 @@ def test_timeout_in_the_mailbox_names_the_method_before_it() -> None:
             for ahead, caller in enumerate(CALLERS):
                 error = await timeout_of(office.ann(caller, 1).read(), 1)
                 assert (error.node, error.waited_for) == ("n1", "mailbox"), caller
-                assert f"behind {ahead} other" in str(error)
+                assert f"at place {ahead + 1} of " in str(error)
                 assert (HANGS_AT in str(error)) != caller.startswith("client")
 
     run(scenario)

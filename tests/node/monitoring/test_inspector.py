@@ -241,8 +241,8 @@ async def test_message_that_was_set_aside_can_be_retried_or_discarded(desk: Desk
         ("entity", ("Note", "ann"), RequestRefusedError, "the types are Notebook"),
         ("entity", ("Notebook", ""), SettingsError, "id must be"),
         ("top", (101,), SettingsError, "1 to 100"),
-        ("tree", ("n9",), RequestRefusedError, "n9 is no member: these are "),
-        ("down", ("n9",), RequestRefusedError, "n9 is no member: these are "),
+        ("tree", ("n9",), RequestRefusedError, "n9 is not a member: these are "),
+        ("down", ("n9",), RequestRefusedError, "n9 is not a member: these are "),
     ],
 )
 async def test_mistakes_are_explained(

@@ -5,7 +5,8 @@ from contextlib import suppress
 import anyio
 import pytest
 
-from casty_trio import ActorContext, Behavior, Behaviors, job
+from casty_trio import ActorContext, Behavior, Behaviors, Workflow, job
+from casty_trio._cli.entity_details import entity_lines
 from casty_trio.errors import StepFailedError
 from casty_trio.testing import TestSystem
 from tests.helpers.event_loops import long_on_asyncio
@@ -97,3 +98,22 @@ async def test_search_finds_types_of_jobs_by_a_part_of_their_names() -> None:
         assert (await http.get("search?q=Send_Mail")).url.params["type"] == "shop.send_mail"
         assert (await http.get("search?q=shop.send_parcel")).url.params["type"] == "shop.send_parcel"
         assert "Matching types shop.send_mail shop.send_parcel" in words(await http.get("search?q=send"))
+
+
+class Approval(Workflow[None, None]):
+    async def run(self, _: None) -> None:
+        await self.ctx.sleep(3600)
+
+
+async def test_status_of_a_workflow_is_unknown_while_the_store_is_slow(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def read_slowly(*arguments: object) -> None:
+        await anyio.sleep_forever()
+
+    async with TestSystem() as system, browser(system) as http:
+        system.serve(Approval)
+        await system.workflow(Approval, "17").start()
+        await system.settle()
+        with monkeypatch.context() as slow:
+            slow.setattr(type(system.store.runs), "read", read_slowly)
+            assert "status    unknown" in entity_lines(await system.inspector.entity("Approval", "17"))
+            assert "17 Unknown" in words(await http.get("entity?type=Approval&id=17"))

@@ -4,7 +4,8 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from contextvars import Context
 from dataclasses import dataclass
-from typing import Any
+from enum import Enum, StrEnum
+from typing import Any, NewType
 
 import anyio
 import pytest
@@ -249,3 +250,72 @@ async def test_entity_commits_nothing_if_its_tell_to_a_singleton_cannot_be_copie
         with pytest.raises(ActorFailedError, match="EncodeError"):
             await usher.seat(room.ref, is_sendable=False)
         assert await usher.seat(room.ref, is_sendable=True) == 1
+
+
+class State(StrEnum):
+    OPEN = "open"
+    CLOSED = "closed"
+
+
+class Site(str, Enum):  # noqa: UP042 - unlike a `StrEnum`, it is formatted with the name of its member
+    BERLIN = "berlin"
+
+
+DoorName = NewType("DoorName", str)
+
+
+class Door(Actor):
+    def __init__(self, key: str = "") -> None:
+        self._key = key
+
+    async def is_closed(self, state: State) -> bool:
+        return state is State.CLOSED
+
+    async def state(self) -> State:
+        wrong: Any = "closed"
+        return wrong  # type: ignore[no-any-return] # the mistake under test
+
+    async def open_for(self, seconds: int) -> None: ...
+
+    async def rename(self, name: DoorName | None) -> int:
+        return id(name)
+
+    async def keys(self) -> list[str]:
+        return [self._key, f"door/{self.ctx.id}"]
+
+
+def door(name: str) -> Behavior[Call[Door]]:
+    return Behaviors.of(Door, f"door/{name}")
+
+
+@each_local_place
+async def test_scalar_is_converted_to_the_class_of_its_annotation(place: str) -> None:
+    """S15."""
+    async with system_for(place) as system:
+        system.spawn(Behaviors.sharded(Door))
+        text: Any = "closed"
+        assert await system.proxy(Door, "front").is_closed(text)
+        assert await system.proxy(Door, "front").state() is State.CLOSED
+
+
+@each_local_place
+async def test_bool_for_an_int_is_refused(place: str) -> None:
+    """S15."""
+    async with system_for(place) as system:
+        system.spawn(Behaviors.sharded(Door))
+        with pytest.raises(InvalidCallError):
+            await system.proxy(Door, "front").open_for(True)
+
+
+async def test_scalar_of_the_annotated_class_is_not_copied() -> None:
+    async with system_for("same node") as system:
+        system.spawn(Behaviors.sharded(Door))
+        name = DoorName("the front door")
+        assert await system.proxy(Door, "front").rename(name) == id(name)
+
+
+async def test_actor_and_its_factory_read_the_id_as_a_plain_string() -> None:
+    """S14."""
+    async with system_for("same node") as system:
+        system.spawn(Behaviors.sharded(door))
+        assert await system.proxy(Door, Site.BERLIN).keys() == ["door/berlin"] * 2

@@ -1,4 +1,4 @@
-"""Counts the Python calls and the round trips to the store of six operations, and records them in call_counts.json.
+"""Counts the Python calls and the round trips to the store of common operations, and records them in call_counts.json.
 
 python -m tests.tools.bench.call_counts
 
@@ -91,6 +91,19 @@ def method_calls(told: int, node: ClusteredActorSystem, client: ClusterClient) -
     return run
 
 
+def sharded_method_calls(told: int, is_remote: bool, node: ClusteredActorSystem, client: ClusterClient) -> Operation:
+    node.spawn(Behaviors.sharded(Tally))
+    caller = client if is_remote else node
+    tally = caller.proxy(Tally, "a")
+
+    async def run(_: int) -> None:
+        for _ in range(told):
+            caller.tell(tally.add, 1)
+        await tally.add(1)
+
+    return run
+
+
 def remote_ask(node: ClusteredActorSystem, client: ClusterClient) -> Operation:
     ref: ActorRef[counting.Message] = client.entity_ref(counting.SHARD_TYPE, "a")
     return lambda _: client.ask(ref, counting.Get)
@@ -123,6 +136,9 @@ OPERATIONS: dict[str, Callable[[ClusteredActorSystem, ClusterClient], Operation]
     "local ask": local_ask,
     "awaited method": partial(method_calls, 0),
     "100 told methods": partial(method_calls, 100),
+    "sharded method on its node": partial(sharded_method_calls, 0, False),
+    "100 told sharded methods on their node": partial(sharded_method_calls, 100, False),
+    "sharded method from a client": partial(sharded_method_calls, 0, True),
     "remote ask": remote_ask,
     "call of an entity": entity_call,
     "workflow": partial(workflow, workflows.Steps, WORKFLOW_STEPS),

@@ -57,7 +57,7 @@ async def test_environment_variable_is_read_at_each_lookup(loop_name: str, monke
     monkeypatch.setenv("CASTY_TEST_CONTACTS", "10.0.0.1, 10.0.0.2:25521,[::1]:7,::1, ")
     assert await find() == (ONE, TWO, ("::1", 7), ("::1", 25_520))
     monkeypatch.setenv("CASTY_TEST_CONTACTS", "10.0.0.1:port")
-    with pytest.raises(DiscoveryError, match=r"CASTY_TEST_CONTACTS: '10.0.0.1:port' is no host:port"):
+    with pytest.raises(DiscoveryError, match=r"CASTY_TEST_CONTACTS: '10.0.0.1:port' is not a host:port"):
         await find()
     with pytest.raises(SettingsError, match="variable must be a string"):
         discovery.Environment("")
@@ -69,12 +69,12 @@ def test_invalid_addresses_are_refused(text: str) -> None:
     if text == "host:1:":
         assert parse_address(text, 1, "x") == ("host:1:", 1)
         return
-    with pytest.raises(DiscoveryError, match="is no host:port"):
+    with pytest.raises(DiscoveryError, match="is not a host:port"):
         parse_address(text, 1, "x")
 
 
 def test_text_with_an_invalid_address_describes_no_discovery() -> None:
-    with pytest.raises(SettingsError, match="'host:port' is no host:port"):
+    with pytest.raises(SettingsError, match="'host:port' is not a host:port"):
         from_text("static:host:port")
 
 

@@ -29,7 +29,7 @@ def test_state_may_have_a_private_attribute_that_starts_empty() -> None:
 
 
 def test_object_is_no_plain_value() -> None:
-    with pytest.raises(TypeError, match="is no plain value"):
+    with pytest.raises(TypeError, match="is not a plain value"):
         encode_plain([object()])
 
 

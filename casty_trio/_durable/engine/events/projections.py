@@ -202,7 +202,7 @@ async def list_projections(store: StateStore, now: float) -> tuple[ProjectionSta
 async def problem_of_reset(store: StateStore) -> str:
     """The reason why a projection that is reset may lack events; empty if the store has deleted no old events."""
     kinds = sorted(decode_record(await store.read(*DELETED_EVENTS), dict[str, int]) or ())
-    names = ", ".join(repr(kind) if kind else "an actor that is no entity" for kind in kinds)
+    names = ", ".join(repr(kind) if kind else "an actor that is not an entity" for kind in kinds)
     return f"the event_retention of {names} has deleted events, which a read model would lack after a reset" if kinds else ""
 
 

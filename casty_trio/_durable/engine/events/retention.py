@@ -62,7 +62,7 @@ class EventRetention:
         self._calls = calls
         self._log = log
         self._types: dict[str, float] = {}  # the retention of each sharded type, in seconds
-        self._actors: dict[str, float] = {}  # that of each actor that is no entity, by id
+        self._actors: dict[str, float] = {}  # that of each actor that is not an entity, by id
         self._is_running = False
 
     def keep(self, kind: str, entity_id: str, seconds: float) -> None:

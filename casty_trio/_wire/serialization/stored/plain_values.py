@@ -83,7 +83,7 @@ def _write_other(value: object) -> object:
         return value.value
     if isinstance(value, _EncodedRef):
         return Ext(*value.parts)
-    raise TypeError(f"a {type(value).__name__} is no plain value")
+    raise TypeError(f"a {type(value).__name__} is not a plain value")
 
 
 _decode: Final = Decoder(ext_hook=_read_extension).decode

@@ -490,4 +490,16 @@ MUTANTS = [
         "actors/objects/test_overload.py::test_waiting_callers_take_no_room_from_own_calls",
         ("MailboxChannel._admits_own_call", "self._asks > 0", "False"),
     ),
+    mutant(
+        "L43-resource",
+        "the calls of a resource do not count as the actor's own",
+        "actors/objects/test_overload.py::test_waiting_callers_take_no_room_from_the_calls_of_a_resource",
+        ("LocalRef.is_sender", "inherited_task()", "running_task()"),
+    ),
+    mutant(
+        "L43-place",
+        "a resource takes the place that a step has left for the next one",
+        "actors/objects/test_overload.py::test_resource_cannot_take_the_place_of_the_next_step",
+        ("MailboxChannel._admits_own_call", "self.owner.is_running_sender()", "True"),
+    ),
 ]

@@ -94,6 +94,12 @@ MUTANTS = [
         ("ContactStream._drop_all", "log.warning", "log.info"),
     ),
     mutant(
+        "K10-unconfirmed",
+        "a node leaves a stalled client in silence",
+        "client/test_tells_in_deploys.py::test_leaving_node_warns_of_a_client_whose_network_stalls",
+        ("ClientSubscriptions.drain", "self._node.cluster_log.warning", "self._node.cluster_log.debug"),
+    ),
+    mutant(
         "K10-node",
         "a node drops a tell without a recipient in silence",
         "client/test_tells_in_deploys.py::test_node_warns_once_of_tells_without_a_recipient",

@@ -1,0 +1,77 @@
+"""The command ``node`` hosts an `Actor` class, and serves the entities, workflows and jobs of a module."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+
+import anyio
+import pytest
+
+from casty_trio import ClusterClient
+from casty_trio._cli.commands import main
+from tests.cli import mail
+from tests.cli.program import Room
+from tests.helpers.real_processes import until
+
+ROOT = Path(__file__).parents[2]
+
+
+@asynccontextmanager
+async def running_node(folder: Path, *arguments: str) -> AsyncGenerator[Path]:
+    """Run the command in a folder, and yield its log. The node has to end without an error."""
+    command = [sys.executable, "-m", "casty_trio", "node", *arguments, "--system=app", "--store=app.db"]
+    log = folder / "log"
+    with log.open("wb") as file:
+        options = {"PYTHONPATH": str(ROOT)}
+        async with await anyio.open_process(command, cwd=folder, stdout=file, stderr=file, env=options) as process:
+            try:
+                yield log
+                process.terminate()
+                assert await process.wait() == 0
+            finally:
+                with suppress(ProcessLookupError):
+                    process.kill()
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="it needs SIGTERM")
+@pytest.mark.parametrize(("option", "nodes"), [("--loop=trio", 1), ("--workers=2", 2), ("--reload", 1)])
+async def test_node_hosts_an_actor_class_and_serves_a_module(option: str, nodes: int, tmp_path: Path) -> None:
+    async with running_node(tmp_path, "tests.cli.program:Room", "tests.cli.mail", option) as log:
+        await until(lambda: log.read_text().count("serves Inbox, Campaign, send from tests.cli.mail") == nodes)
+        async with ClusterClient(system_name="app", store=str(tmp_path / "app.db")) as client:
+            assert await client.proxy(Room, "lobby").name() == "lobby"
+            assert await client.entity(mail.Inbox, "ann").add("hello") == 1
+            await client.workflow(mail.Campaign, "june").start("ann")
+            assert await client.workflow(mail.Campaign, "june").result() == "sent to ann"
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="it needs SIGTERM")
+async def test_log_says_where_the_work_of_a_slow_start_function_belongs(tmp_path: Path) -> None:
+    (tmp_path / "worker.py").write_text("import time\ndef start(system):\n    time.sleep(2)\n")
+    async with running_node(tmp_path, "worker:start") as log:
+        await until(lambda: "load models and caches at the top level of its module" in log.read_text())
+
+
+@pytest.mark.parametrize(
+    ("arguments", "reason"),
+    [
+        (["tests.cli.program:RoomWithDatabase"], "a function that takes the system, and passes them to system.spawn("),
+        (["tests.cli.mail"], "tests.cli.mail:Inbox stores its state: add --store"),
+        (["json", "--store=:memory:"], "json defines no entity, workflow or job"),
+        (["only_imports", "--store=:memory:"], "only_imports defines no entity, workflow or job"),
+        (["with_arguments", "--store=:memory:"], "with_arguments:Campaign needs arguments: name a function"),
+    ],
+)
+def test_node_refuses_what_it_could_not_run(
+    arguments: list[str], reason: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    (tmp_path / "only_imports.py").write_text("from tests.cli.mail import send")
+    subclass = "from tests.cli import mail\nclass Campaign(mail.Campaign):\n    def __init__(self, server): ..."
+    (tmp_path / "with_arguments.py").write_text(subclass)
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.chdir(tmp_path)
+    assert main(["node", "--system=app", *arguments]) == 1
+    assert reason in capsys.readouterr().err
