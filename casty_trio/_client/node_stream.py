@@ -8,7 +8,7 @@ A leaving node *relays* the client's last messages to other nodes. Newer message
 so they wait. The relay is over when the node sends ``RELAY_DONE``, or after `REDIRECT` seconds. A failed dial, or the end of
 the connection, leads from each state to REDIRECTED. The stream never reconnects: `StreamRouter` creates a new one.
 
-| state      | a new tell              | a tell that was written | an ask that was written | the end, if tells are unsent |
+| state      | a new tell              | a tell that was written | an ask that was written | the exit, with unsent tells  |
 | ---------- | ----------------------- | ----------------------- | ----------------------- | ---------------------------- |
 | DIALING    | is buffered             | does not exist yet      | does not exist yet      | goes to REDIRECTED           |
 | CONNECTED  | is queued               | is on its way           | waits for its reply     | writes them (4)              |

@@ -287,7 +287,7 @@ class WatchesEnd(Invariant):
         found.notifications.append((trio.current_time(), why))
         # A node that joins again has given up its old uid. A watcher that joins again, too, publishes no `NodeGone` for it.
         target = self.observer.lives.get(found.target)
-        if target is not None and target.system.address.uid != found.target:
+        if target is not None and runtime_of(target.system).uid != found.target:
             self._gone.setdefault(found.watcher.uid, set()).add(found.target)
         if len(found.notifications) > 1:
             self.fail(

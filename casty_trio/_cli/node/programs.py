@@ -51,7 +51,8 @@ def import_program(name: str, has_store: bool) -> Callable[[ClusteredActorSystem
 
     if not callable(program):
         raise SettingsError(f"{name} is {type(program).__name__}, not a function to call with the system")
-    return program
+    function: Callable[[ClusteredActorSystem], object] = program
+    return function
 
 
 def _servable_members(module: ModuleType) -> dict[str, Any]:

@@ -49,7 +49,7 @@ async def test_id_of_a_plain_actor_is_pointed_to_sharding() -> None:
 
 async def test_keyword_for_the_constructor_is_pointed_to_partial() -> None:
     async with ActorSystem() as system:
-        with pytest.raises(UsageError, match=r"also name=: give the constructor's to functools\.partial"):
+        with pytest.raises(UsageError, match=r"not even name=: use functools\.partial"):
             await system.start(NamedRoom, name="lobby")  # type: ignore[arg-type] # the mistake under test
 
 
