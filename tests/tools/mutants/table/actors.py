@@ -1,6 +1,8 @@
 """Mutants for local actors: docs/reference/semantics/actors.md."""
 
-from tests.tools.mutants.mutant import mutant
+from tests.tools.mutants.mutant import also_simulated, mutant
+
+SIMULATED = "sim/test_actors.py::test_actors_keep_their_guarantees_under_faults[0]"
 
 MUTANTS = [
     mutant(
@@ -270,6 +272,18 @@ MUTANTS = [
         ("OpenAsks.ask_ended", "task.scope.cancel()", "None"),
     ),
     mutant(
+        "L25-client",
+        "a node ignores that a client has cancelled a reentrant call or a stream",
+        SIMULATED,
+        ("IncomingFrames._on_cancel", "slot is not None", "slot is not None and connection.peer is not None"),
+    ),
+    mutant(
+        "L25-limit",
+        "a method runs one call more than its limit allows",
+        SIMULATED,
+        ("ReentrantCalls._has_room", "self._limits.get(name, 0)", "self._limits.get(name, -1) + 1"),
+    ),
+    mutant(
         "L25-order",
         "the newest call at a limit starts first",
         "actors/objects/test_reentrant_calls.py::test_calls_beyond_the_limit_wait_in_their_order",
@@ -350,6 +364,24 @@ MUTANTS = [
         "a reader does not notice a missing item",
         "node/objects/test_buffered_streams_on_both_loops.py::test_item_with_a_wrong_number_ends_the_stream",
         ("StreamAsk._is_next", "number != self._received + 1", "False"),
+    ),
+    mutant(
+        "L29-ahead",
+        "a generator runs ahead by more than its buffer",
+        SIMULATED,
+        ("BufferedSender.send", "self._unconfirmed_items > self._buffer", "False"),
+    ),
+    mutant(
+        "L29-order",
+        "a reader takes the newest item of its buffer first",
+        SIMULATED,
+        ("StreamAsk.take_item", "self.unread.popleft()", "self.unread.pop()"),
+    ),
+    mutant(
+        "L29-overtaken",
+        "the end of a buffered stream overtakes its items, so the stream ends early without an error",
+        "sim/test_actors.py::test_actors_keep_their_guarantees_under_faults[15]",
+        ("_run_ahead", "await sender.flush(is_complete=problem is None and sender.error is None)", "None"),
     ),
     mutant(
         "L29-idle",
@@ -503,3 +535,5 @@ MUTANTS = [
         ("MailboxChannel._admits_own_call", "self.owner.is_running_sender()", "True"),
     ),
 ]
+
+MUTANTS += also_simulated(MUTANTS, ["L25", "L27-block"], SIMULATED)

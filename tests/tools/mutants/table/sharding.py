@@ -1,6 +1,6 @@
 """Mutants for sharding and singletons: docs/reference/semantics/sharding.md."""
 
-from tests.tools.mutants.mutant import mutant
+from tests.tools.mutants.mutant import also_simulated, mutant
 
 MUTANTS = [
     mutant(
@@ -222,3 +222,5 @@ MUTANTS = [
         ("Region.review_call", "is_reentrant and ...", "False"),
     ),
 ]
+
+MUTANTS += also_simulated(MUTANTS, ["S2-left"], "sim/test_actors.py::test_actors_keep_their_guarantees_under_faults[4]")

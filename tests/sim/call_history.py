@@ -1,0 +1,161 @@
+"""The history of `tests.sim.actors`: each call, each run of a method, and each object. Times are those of the simulation."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass, field
+from math import inf
+from typing import Literal, TypeVar
+
+import trio
+
+from tests.helpers.fault_plans.observer import Invariant, Life, Observer
+
+Method = Literal["work", "wait", "stream", "buffered"]
+"""The methods of the actors. ``work`` is ordinary, ``wait`` is reentrant, and the other two are generators."""
+
+Outcome = Literal["cancelled", "told", "complete", "left"] | Exception
+"""How a call has ended for its caller. ``left`` means that a reader has left its stream early."""
+
+
+@dataclass(eq=False)
+class Caller:
+    """One run of the program of a node or client, or one object that calls another."""
+
+    host: str
+    is_client: bool = False
+
+
+@dataclass(eq=False)
+class Instance:
+    """One object of an `Actor` class, from the opening of its resource until the resource is closed.
+
+    Attributes:
+        target: the class and the id, such as ``Room/a``.
+        life: the node on which the object lives.
+        running: the number of running calls of each method.
+    """
+
+    target: str
+    life: Life
+    running: Counter[str] = field(default_factory=Counter[str])
+    is_open: bool = True
+
+
+@dataclass(eq=False)
+class Call:
+    """The instructions for one call, and its outcome. Only the number is sent, and the actor looks the rest up.
+
+    Attributes:
+        seconds: the time that the method takes, or that a generator takes for each item.
+        items: the number of items that a generator yields.
+        item_size: the bytes in each item.
+        raises: the error with which the method ends.
+        nested: the target that the method calls before it returns.
+        timeout: the ``call_timeout`` of the proxy.
+        patience: the seconds after which the caller is cancelled.
+        wanted: the number of items after which the reader leaves.
+        pause: the time that the reader takes for each item.
+        taken: the number of items that the reader has taken.
+    """
+
+    number: int
+    caller: Caller
+    target: str
+    method: Method
+    is_tell: bool = False
+    seconds: float = 0.0
+    items: int = 0
+    item_size: int = 0
+    raises: type[Exception] | None = None
+    nested: str | None = None
+    timeout: float = 30.0
+    patience: float = inf
+    wanted: float = inf
+    pause: float = 0.0
+
+    sent_at: float = field(default_factory=trio.current_time)
+    ended_at: float = inf
+    outcome: Outcome = "cancelled"
+    taken: int = 0
+    runs: list[Run] = field(default_factory=list["Run"])
+
+    @property
+    def is_stream(self) -> bool:
+        return self.method in ("stream", "buffered")
+
+    def __str__(self) -> str:
+        kind = "tell" if self.is_tell else "call"
+        what = f"{kind} {self.number} of {self.target}.{self.method} ({self.seconds:g} s)"
+        state = "is open" if self.ended_at == inf else f"ended at {self.ended_at:.3f} s as {self.outcome!r}"
+        runs = [f"on {run.instance.life.node} from {run.started_at:.3f} to {run.ended_at:.3f} s" for run in self.runs]
+        return f"{what}, sent by {self.caller.host} at {self.sent_at:.3f} s, {state}, ran {' and '.join(runs) or 'nowhere'}"
+
+
+@dataclass(eq=False)
+class Run:
+    """One execution of a method. It is complete if the method has reached its ``return`` or its planned error."""
+
+    call: Call
+    instance: Instance
+    started_at: float = field(default_factory=trio.current_time)
+    ended_at: float = inf
+    is_complete: bool = False
+
+
+class CallInvariant(Invariant):
+    """An invariant that the actors and their callers notify. Add it with `History.add`."""
+
+    history: History
+
+    def on_opened(self, instance: Instance) -> None:
+        """Called when an object has opened its resource."""
+
+    def on_closed(self, instance: Instance) -> None:
+        """Called when an object has closed its resource."""
+
+    def on_run(self, run: Run) -> None:
+        """Called when a method starts. `Instance.running` does not count this run yet."""
+
+    def on_yield(self, call: Call, index: int) -> None:
+        """Called before a generator yields the item with this index."""
+
+    def on_result(self, call: Call, number: int) -> None:
+        """Called when a caller gets a result or an item, with the number of the call that has produced it."""
+
+    def on_item(self, call: Call, index: int) -> None:
+        """Called when a reader gets an item. `Call.taken` does not count this item yet."""
+
+    def on_ended(self, call: Call) -> None:
+        """Called when a call has ended for its caller."""
+
+
+C = TypeVar("C", bound=CallInvariant)
+
+
+class History:
+    """All calls and objects of a simulated run.
+
+    Attributes:
+        runs: the methods that are running.
+        disturbed_at: the time of the first fault. A leave is no fault if all other nodes are up.
+        recovered_at: the time at which the cluster was seen to have recovered from all faults.
+    """
+
+    def __init__(self, observer: Observer, disturbed_at: float) -> None:
+        self.calls: list[Call] = []
+        self.instances: list[Instance] = []
+        self.runs: list[Run] = []
+        self.invariants: list[CallInvariant] = []
+        self.disturbed_at: float = disturbed_at
+        self.recovered_at: float = inf
+        self._observer = observer
+
+    def add(self, invariant: C) -> C:
+        invariant.history = self
+        self.invariants.append(invariant)
+        return self._observer.add(invariant)
+
+    def is_undisturbed(self, call: Call) -> bool:
+        """Whether no fault has affected a call so far."""
+        return trio.current_time() < self.disturbed_at or call.sent_at >= self.recovered_at

@@ -1,0 +1,42 @@
+"""`Actor` classes in simulated clusters. The invariants of `tests.sim.actor_invariants` judge each run."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+
+from tests.helpers.fault_plans.runner import run_plan
+from tests.helpers.long_cases import long_after
+from tests.sim.actors import SWARM, actors
+from tests.sim.rooms import METHODS
+from tests.sim.turns import turns_in_odd_seeds
+
+FIGURES = (
+    *(f"{what} for {side}" for what in (*METHODS, "singleton calls") for side in ("nodes", "clients")),
+    *("endless calls cancelled by nodes", "endless calls cancelled by clients", "calls up to the limit", "nested calls"),
+    *("full buffers", "streams left early", "failed streams", "refused calls", "application errors", "failed methods"),
+    *("ordered tells", "planned leaves"),
+)
+
+
+def run_seed(seed: int) -> dict[str, float]:
+    """Run a seed as `tests.sim.swarm` does, and return its figures."""
+    with turns_in_odd_seeds(seed):
+        return run_plan(actors, SWARM.plan(seed)).figures
+
+
+def test_simulation_uses_all_features_of_actors() -> None:
+    # Each change of the package moves the rare cases to other seeds, so further seeds run until no figure is missing.
+    figures = Counter[str]()
+    for seed in range(7, 20):
+        figures.update(run_seed(seed))
+        if all(figures[name] for name in FIGURES):
+            break
+    assert [name for name in FIGURES if not figures[name]] == []
+
+
+@pytest.mark.parametrize("seed", long_after(4, (0, 1, 4, 5, 2, 3, *range(6, 200))))
+def test_actors_keep_their_guarantees_under_faults(seed: int) -> None:
+    """L1, L23, L24, L25, L27, L28, L29, L42, S1, S2, S8, S12, K1, K2, K3. The mutants use the seeds 0, 4 and 15."""
+    assert run_seed(seed)["calls"] > 0
