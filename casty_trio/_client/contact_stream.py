@@ -12,7 +12,7 @@ SEARCHING --a node accepts--> SUBSCRIBING --the state arrives--> CONNECTED --the
 A node sends the client away when it leaves, is removed, or has lost its store. It still *relays* the client's last messages
 to other nodes. Newer messages must not overtake them through the next contact, so they wait. The relay is over when the node
 sends ``RELAY_DONE``, or else `REDIRECT` seconds after the last message. The client closes the connection when the relay is
-over and all asks have their replies, or after `LAST_REPLIES_TIMEOUT`. The *exit* from the block leads from each state to CLOSED.
+over and all asks have their replies, or after `LAST_REPLIES_TIMEOUT`. The *exit* from the block always leads to CLOSED.
 
 | state       | a new tell      | a tell that was written | an ask that was written   | the exit, with unsent tells  |
 | ----------- | --------------- | ----------------------- | ------------------------- | ---------------------------- |

@@ -342,7 +342,7 @@ async def test_timer_cannot_call_another_actor() -> None:
             self.ctx.schedule("add", 1, (await self.ctx.start(Counter)).add)
 
     async with ActorSystem() as system:
-        with pytest.raises(UsageError, match="no method of self"):
+        with pytest.raises(UsageError, match="not a method of self"):
             await system.start(Meddler)
 
 
