@@ -12,6 +12,7 @@ from __future__ import annotations
 import os
 import random
 import secrets
+import selectors
 import signal
 import socket
 import sys
@@ -379,6 +380,16 @@ def limit_unsent(stream: ByteStream, max_bytes: int = MAX_UNSENT) -> None:
     if raw_socket is not None and UNSENT_OPTION is not None:
         with suppress(OSError, ValueError):  # it is no TCP socket, or it is closed, for which uvloop raises a ValueError
             raw_socket.setsockopt(socket.IPPROTO_TCP, UNSENT_OPTION, max_bytes)
+
+
+def may_have_input(stream: ByteStream) -> bool:
+    """Whether bytes, or the end of the connection, may wait in the kernel. False only if the socket shows that none do."""
+    raw_socket = socket_attribute(stream, anyio.abc.SocketAttribute.raw_socket)
+    if raw_socket is not None:
+        with suppress(OSError, ValueError), selectors.DefaultSelector() as selector:  # the socket may be closed
+            selector.register(raw_socket, selectors.EVENT_READ)
+            return bool(selector.select(0))
+    return True
 
 
 def _own_address(servers: Sequence[str]) -> str:

@@ -2,6 +2,7 @@
 
 import math
 from dataclasses import FrozenInstanceError
+from itertools import product
 from typing import Any
 
 import pytest
@@ -10,8 +11,10 @@ from casty_trio import Mailbox
 from casty_trio.errors import SettingsError
 
 
-@pytest.mark.parametrize("capacity", [1, 1000, math.inf])
-@pytest.mark.parametrize("overflow", ["drop_new", "drop_oldest", "reject"])
+@pytest.mark.parametrize(
+    ("capacity", "overflow"),
+    [*product([1, 1000], ["drop_new", "drop_oldest", "reject"]), (math.inf, "drop_new"), (math.inf, "drop_oldest")],
+)
 def test_mailbox_accepts_valid_settings(capacity: float, overflow: Any) -> None:
     """L4."""
     mailbox = Mailbox(capacity, overflow=overflow)

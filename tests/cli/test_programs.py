@@ -60,6 +60,8 @@ async def test_log_says_where_the_work_of_a_slow_start_function_belongs(tmp_path
     [
         (["tests.cli.program:RoomWithDatabase"], "a function that takes the system, and passes them to system.spawn("),
         (["tests.cli.mail"], "tests.cli.mail:Inbox stores its state: add --store"),
+        (["--client-inspect", "tests.cli.mail"], "write a module before --client-... options"),
+        (["wraps_a_function"], "wraps_a_function:shorten stores its state"),
         (["json", "--store=:memory:"], "json defines no entity, workflow or job"),
         (["only_imports", "--store=:memory:"], "only_imports defines no entity, workflow or job"),
         (["with_arguments", "--store=:memory:"], "with_arguments:Campaign needs arguments: name a function"),
@@ -69,6 +71,7 @@ def test_node_refuses_what_it_could_not_run(
     arguments: list[str], reason: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     (tmp_path / "only_imports.py").write_text("from tests.cli.mail import send")
+    (tmp_path / "wraps_a_function.py").write_text("import casty_trio, textwrap\nshorten = casty_trio.job(textwrap.dedent)")
     subclass = "from tests.cli import mail\nclass Campaign(mail.Campaign):\n    def __init__(self, server): ..."
     (tmp_path / "with_arguments.py").write_text(subclass)
     monkeypatch.syspath_prepend(tmp_path)

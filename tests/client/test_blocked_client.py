@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+import anyio
 import pytest
 import trio
+from anyio.lowlevel import checkpoint
 
 from casty_trio import Actor, Behaviors, ClusterClient, ClusteredActorSystem, tls
 from casty_trio._base.refs.address import certificate_uri
+from casty_trio.settings import LinkSettings
 from tests.helpers.real_processes import until
 from tests.wire.transport.authority import Authority
 
@@ -83,3 +87,41 @@ async def test_tells_arrive_after_the_contact_has_left_a_blocked_client(has_tls:
                 client.tell(client.proxy(Results, str(number % 10)).add, number)
         await until(lambda: len(nodes.numbers) >= TELLS)
     assert sorted(nodes.numbers) == list(range(TELLS))
+
+
+async def test_tells_after_an_idle_time_are_written_before_the_script_blocks() -> None:
+    """K10."""
+    nodes = TwoNodes()
+    with nodes.running():
+        async with ClusterClient([nodes.contact.result(30)], "shop", settings=LinkSettings(close_timeout=0.1)) as client:
+            results = client.proxy(Results, "a")
+            await results.add(0)
+            await anyio.sleep(0.5)  # the idle time under test
+            client.tell(results.add, 1)
+            for _ in range(4):
+                await checkpoint()
+            assert blocks_until(lambda: nodes.numbers == [0, 1])
+
+
+async def test_script_that_blocks_after_each_tell_keeps_its_connection() -> None:
+    """K10. Each pause is longer than ``close_timeout``, and six of them are longer than ``dead_after``."""
+    settings = LinkSettings(close_timeout=0.1, keep_alive=0.2, dead_after=1.8)
+    nodes = TwoNodes(settings=settings)
+    with nodes.running():
+        async with ClusterClient([nodes.contact.result(30)], "shop", settings=settings) as client:
+            results = client.proxy(Results, "a")
+            await results.add(0)
+            for number in range(1, 10):
+                time.sleep(0.3)  # noqa: ASYNC251 - the blocking work under test
+                client.tell(results.add, number)
+                await checkpoint()
+            await results.add(10)
+    assert nodes.numbers == list(range(11))
+
+
+def blocks_until(is_true: Callable[[], bool]) -> bool:
+    """Block the event loop until another thread has made a condition true, at most for ten seconds."""
+    give_up_at = time.monotonic() + 10
+    while not is_true() and time.monotonic() < give_up_at:
+        time.sleep(0.02)
+    return is_true()

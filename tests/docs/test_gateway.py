@@ -38,7 +38,7 @@ def test_the_tests_of_the_guide_pass(folder: Path) -> None:
     env = {**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_ADDOPTS": ""}
     command = [sys.executable, "-m", "pytest", "-q", "-p", "pytest_trio.plugin", "-p", "_casty_trio_pytest"]
     result = subprocess.run(command, cwd=folder, env=env, capture_output=True, text=True, timeout=100, check=False)
-    assert "8 passed" in result.stdout, result.stdout
+    assert "9 passed" in result.stdout, result.stdout
 
 
 @asynccontextmanager

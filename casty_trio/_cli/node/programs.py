@@ -11,6 +11,7 @@
 from __future__ import annotations
 
 import inspect
+import sys
 from collections.abc import Callable
 from functools import partial
 from operator import methodcaller
@@ -59,7 +60,7 @@ def _servable_members(module: ModuleType) -> dict[str, Any]:
     """Return the entities, workflows and jobs that a module defines, by name. Raises a `SettingsError` if there are none."""
     names: dict[Any, str] = {}  # by the member, because an alias must not serve it twice
     for name, member in vars(module).items():
-        if _is_servable(member) and member.__module__ == module.__name__ and not _is_base_class(member):
+        if _is_servable(member) and not _is_imported(member, module) and not _is_base_class(member):
             names.setdefault(member, name)
     if not names:
         raise SettingsError(
@@ -72,6 +73,12 @@ def _servable_members(module: ModuleType) -> dict[str, Any]:
 def _is_servable(value: Any) -> bool:
     # `isinstance` would evaluate the lazy objects that a module may import, such as the request of Flask.
     return issubclass(type(value), type | JobBase) and (is_workflow(value) or issubclass(value, Entity))
+
+
+def _is_imported(member: Any, module: ModuleType) -> bool:
+    """Whether another module defines a member. ``__module__`` is not enough: ``job(function)`` has that of the function."""
+    home = sys.modules.get(member.__module__)
+    return home is not module and getattr(home, member.__name__, None) is member
 
 
 def _is_base_class(member: Any) -> bool:

@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager
 from contextvars import Context
 from dataclasses import dataclass
 from enum import Enum, StrEnum
-from typing import Any, NewType
+from typing import Annotated, Any, NewType
 
 import anyio
 import pytest
@@ -14,6 +14,7 @@ from casty_trio import (
     Actor,
     ActorContext,
     ActorRef,
+    ActorSystem,
     Behavior,
     Behaviors,
     Call,
@@ -319,3 +320,13 @@ async def test_actor_and_its_factory_read_the_id_as_a_plain_string() -> None:
     async with system_for("same node") as system:
         system.spawn(Behaviors.sharded(door))
         assert await system.proxy(Door, Site.BERLIN).keys() == ["door/berlin"] * 2
+
+
+class Ruler(Actor):
+    async def add(self, lengths: list[Annotated[float, {"unit": "m"}]]) -> float:
+        return sum(lengths)
+
+
+async def test_local_actor_may_have_an_unhashable_annotation() -> None:
+    async with ActorSystem() as system:
+        assert await (await system.start(Ruler)).add([1.0, 2.0]) == 3

@@ -120,12 +120,20 @@ class Prices(Actor):
         self.ctx.start_soon(anyio.sleep_forever)
 
 
-def test_service_that_a_leave_stops_during_its_start_has_not_failed(caplog: pytest.LogCaptureFixture) -> None:
+class PricesWithChildren(Actor):
+    async def on_start(self) -> None:
+        await anyio.sleep(0.5)
+        async with anyio.create_task_group() as starts:
+            starts.start_soon(self.ctx.start, Room)
+
+
+@pytest.mark.parametrize("cls", [Prices, PricesWithChildren])
+def test_service_that_a_leave_stops_during_its_start_has_not_failed(cls: Any, caplog: pytest.LogCaptureFixture) -> None:
     """L22, C8."""
 
     async def scenario(sim: Simulation) -> None:
         async with make_node(sim) as node:
-            node.spawn(Behaviors.discoverable(Prices, key=ServiceKey("prices")))
+            node.spawn(Behaviors.discoverable(cls, key=ServiceKey("prices")))
             await anyio.sleep(0.1)
 
     with ActorFailures() as failures:
