@@ -12,7 +12,7 @@ from __future__ import annotations
 import os
 import random
 import secrets
-import selectors
+import select
 import signal
 import socket
 import sys
@@ -382,13 +382,23 @@ def limit_unsent(stream: ByteStream, max_bytes: int = MAX_UNSENT) -> None:
             raw_socket.setsockopt(socket.IPPROTO_TCP, UNSENT_OPTION, max_bytes)
 
 
-def may_have_input(stream: ByteStream) -> bool:
-    """Whether bytes, or the end of the connection, may wait in the kernel. False only if the socket shows that none do."""
+POLLRDHUP = 0x2000
+"""Linux's event for a connection that the peer has closed. `select` lacks it if Python was built with old headers."""
+
+
+def may_have_input(stream: ByteStream, *, only_end: bool) -> bool:
+    """Whether bytes, or the end of the connection, may wait in the kernel. False only if the socket shows that none do.
+
+    With ``only_end``, bytes alone do not count on Linux. Other systems cannot show an end that is behind unread bytes.
+    """
     raw_socket = socket_attribute(stream, anyio.abc.SocketAttribute.raw_socket)
     if raw_socket is not None:
-        with suppress(OSError, ValueError), selectors.DefaultSelector() as selector:  # the socket may be closed
-            selector.register(raw_socket, selectors.EVENT_READ)
-            return bool(selector.select(0))
+        with suppress(OSError, ValueError):  # the socket may be closed
+            if sys.platform != "linux":
+                return bool(select.select([raw_socket], [], [], 0)[0])
+            poller = select.poll()
+            poller.register(raw_socket, POLLRDHUP if only_end else select.POLLIN)
+            return bool(poller.poll(0))
     return True
 
 

@@ -28,7 +28,7 @@ over and all asks have their replies, or after `LAST_REPLIES_TIMEOUT`. The *exit
 2. Only the bytes of `LinkSettings.queue` limit these tells. Beyond that, tells are dropped with a warning.
 3. When its connection ended, it has failed with `OutcomeUnknownError`, or was sent again if its entity is durable.
 4. It gives up `LAST_SEARCH` seconds after the start of the search, and after `CONTACT_CHANGE_TIMEOUT` in total.
-5. The client never writes a tell twice. If a connection has ended before the node confirmed its bytes, a warning says so.
+5. The client never writes a tell twice. If a connection has ended before the node confirmed its bytes, it logs a warning.
 6. With a warning.
 7. Within ``close_timeout``.
 

@@ -17,7 +17,7 @@ the connection, leads from each state to REDIRECTED. The stream never reconnects
 
 1. A message for a plain actor is still written as long as the connection lasts, because that actor exists only on this node.
 2. When the connection ends, the ask fails with `OutcomeUnknownError`, or is sent again if its entity is durable.
-3. The client never writes a tell twice. If the connection has ended before the node confirmed its bytes, a warning says so.
+3. The client never writes a tell twice. If the connection has ended before the node confirmed its bytes, it logs a warning.
 4. Within ``close_timeout``.
 
 The buffer is written in order on entering CONNECTED, and passed to the contact's stream on entering REDIRECTED. A tell that

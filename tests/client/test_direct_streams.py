@@ -292,6 +292,8 @@ def with_two_connections(program: Callable[[ClusteredActorSystem, ClusterClient,
     async def connect(sim: Simulation, nodes: list[ClusteredActorSystem], client: ClusterClient, desks: Desks) -> None:
         reader, received = await start_reader(nodes[1], client)
         sim.network.set_conditions(Conditions(delay=(0.05, 0.05), window=1_024), between=("client-1", "node-2"))
+        # The client also dials node-1 again after a moment, and that dial must not be the faster one.
+        sim.network.set_conditions(Conditions(delay=(0.2, 0.2)), between=("client-1", "node-1"))
         for number in range(2_000):
             reader.tell(str(number))
         sim.network.cut("client-1", "node-1")

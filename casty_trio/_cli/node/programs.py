@@ -16,7 +16,7 @@ from collections.abc import Callable
 from functools import partial
 from operator import methodcaller
 from types import ModuleType
-from typing import Any
+from typing import Any, cast
 
 from casty_trio._actors.behaviors.behavior import Behaviors
 from casty_trio._base.refs.call import is_actor_class
@@ -52,8 +52,7 @@ def import_program(name: str, has_store: bool) -> Callable[[ClusteredActorSystem
 
     if not callable(program):
         raise SettingsError(f"{name} is {type(program).__name__}, not a function to call with the system")
-    function: Callable[[ClusteredActorSystem], object] = program
-    return function
+    return cast("Callable[[ClusteredActorSystem], object]", program)
 
 
 def _servable_members(module: ModuleType) -> dict[str, Any]:
@@ -97,9 +96,8 @@ def _check_constructor(name: str, cls: Any, usage: str) -> None:
     try:
         signature_of(cls).bind()
     except TypeError:
-        raise SettingsError(
-            f"{name} needs arguments: name a function that takes the system, and passes them to {usage}"
-        ) from None
+        advice = f"name a function that takes the system, and passes them to {usage}"
+        raise SettingsError(f"{name} needs arguments: {advice}") from None
 
 
 def _serve_all(module_name: str, members: dict[str, Any], system: ClusteredActorSystem) -> None:
