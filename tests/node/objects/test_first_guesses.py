@@ -124,7 +124,10 @@ class PricesWithChildren(Actor):
     async def on_start(self) -> None:
         await anyio.sleep(0.5)
         async with anyio.create_task_group() as starts:
-            starts.start_soon(self.ctx.start, Room)
+            starts.start_soon(self._start_child)
+
+    async def _start_child(self) -> None:
+        await self.ctx.start(Room)
 
 
 @pytest.mark.parametrize("cls", [Prices, PricesWithChildren])
