@@ -38,5 +38,5 @@ def test_simulation_uses_all_features_of_actors() -> None:
 
 @pytest.mark.parametrize("seed", long_after(4, (0, 1, 4, 5, 2, 3, *range(6, 200))))
 def test_actors_keep_their_guarantees_under_faults(seed: int) -> None:
-    """L1, L23, L24, L25, L27, L28, L29, L42, S1, S2, S8, S12, K1, K2, K3. The mutants use the seeds 0, 4 and 15."""
+    """L1, L23, L24, L25, L27, L28, L29, L42, S1, S2, S8, S12, K1, K2, K3. The mutants use the seeds 0, 8 and 32."""
     assert run_seed(seed)["calls"] > 0

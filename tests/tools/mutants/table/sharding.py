@@ -223,4 +223,4 @@ MUTANTS = [
     ),
 ]
 
-MUTANTS += also_simulated(MUTANTS, ["S2-left"], "sim/test_actors.py::test_actors_keep_their_guarantees_under_faults[4]")
+MUTANTS += also_simulated(MUTANTS, ["S2-left"], "sim/test_actors.py::test_actors_keep_their_guarantees_under_faults[8]")
