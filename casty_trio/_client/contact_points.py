@@ -47,8 +47,11 @@ NEXT_DIAL: Final = 1.0
 """Seconds after which the next contact point is dialled, too, if one has not replied."""
 
 NEXT_REDIAL: Final = 0.25
-"""The same in a reconnect. Behind a load balancer, the members may never reply to a dial at their own addresses. The client
-has to reach the balancer's address before the end of its block gives up the buffered tells."""
+"""Seconds after which a reconnect also dials the next contact point.
+
+Behind a load balancer, the members may never reply to a dial at their own addresses. The client has to reach the balancer's
+address before the end of its block gives up the buffered tells.
+"""
 
 QUIET_REFUSALS: Final = frozenset({"", "closed", "timeout", "busy", "store"})
 """Codes of refusals that are usual while a node stops or starts. An empty one means that the node cannot be reached."""
@@ -235,19 +238,19 @@ class ContactFinder:
         `PATIENCE` seconds.
         """
         links: list[tuple[Contact, Link]] = []
-        unanswered = set(self.points)
+        first_dials_left = set(self.points)
 
         async def keep_dialing(contact: Contact, failed: anyio.Event) -> None:
             await dial(contact, failed)
-            unanswered.discard(contact)
-            # The round ends with the last first dial, so repeated dials delay neither the next round nor the discovery.
-            if not unanswered:
+            first_dials_left.discard(contact)
+            # The round ends when each address has failed once, so repeated dials cannot delay the discovery.
+            if not first_dials_left:
                 tasks.cancel_scope.cancel()
 
             # A load balancer may have chosen the leaving node. Its next dial must not wait for members that never reply.
             may_be_balancer = contact in self.seeds and contact not in self._members
             attempts = 0
-            while unanswered and may_be_balancer and not is_first:
+            while first_dials_left and may_be_balancer and not is_first:
                 attempts += 1
                 await anyio.sleep(RETRY.delay(attempts, self._runtime.env.rng))
                 await dial(contact, failed)

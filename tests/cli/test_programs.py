@@ -64,6 +64,7 @@ async def test_log_says_where_the_work_of_a_slow_start_function_belongs(tmp_path
         (["wraps_a_function"], "wraps_a_function:shorten stores its state"),
         (["json", "--store=:memory:"], "json defines no entity, workflow or job"),
         (["only_imports", "--store=:memory:"], "only_imports defines no entity, workflow or job"),
+        (["imports_a_wrapped_job"], "imports_a_wrapped_job defines no entity, workflow or job"),
         (["with_arguments", "--store=:memory:"], "with_arguments:Campaign needs arguments: name a function"),
     ],
 )
@@ -72,6 +73,8 @@ def test_node_refuses_what_it_could_not_run(
 ) -> None:
     (tmp_path / "only_imports.py").write_text("from tests.cli.mail import send")
     (tmp_path / "wraps_a_function.py").write_text("import casty_trio, textwrap\nshorten = casty_trio.job(textwrap.dedent)")
+    (tmp_path / "wrapped_job.py").write_text("import casty_trio\ndef _send() -> None: ...\nsend = casty_trio.job(_send)")
+    (tmp_path / "imports_a_wrapped_job.py").write_text("from wrapped_job import send")
     subclass = "from tests.cli import mail\nclass Campaign(mail.Campaign):\n    def __init__(self, server): ..."
     (tmp_path / "with_arguments.py").write_text(subclass)
     monkeypatch.syspath_prepend(tmp_path)

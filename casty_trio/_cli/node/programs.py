@@ -77,7 +77,7 @@ def _is_servable(value: Any) -> bool:
 def _is_imported(member: Any, module: ModuleType) -> bool:
     """Whether another module defines a member. ``__module__`` is not enough: ``job(function)`` has that of the function."""
     home = sys.modules.get(member.__module__)
-    return home is not module and getattr(home, member.__name__, None) is member
+    return home is not module and any(each is member for each in getattr(home, "__dict__", {}).values())
 
 
 def _is_base_class(member: Any) -> bool:

@@ -153,12 +153,12 @@ class MemberLog:
         self._reported = seeds
         if warns:
             self._next_warning = now + WARNING_INTERVAL
-            self._log.warning("in no cluster after %.0f s: %s", now - self._started, self.describe(seeds))
+            self._log.warning("in no cluster after %.0f s: %s", now - self._started, self.describe_seeds(seeds))
         else:
-            self._log.info("waiting for seeds: %s", self.describe(seeds))
+            self._log.info("waiting for seeds: %s", self.describe_seeds(seeds))
 
-    def describe(self, seeds: SurveyProgress) -> str:
-        """Say how many seeds run, and which are missing."""
+    def describe_seeds(self, seeds: SurveyProgress) -> str:
+        """Describe how many seeds run, and which are missing."""
         if not seeds.count:
             lookup = f", because {self._lookup_error}" if self._lookup_error else ""
             return f"their addresses are not known yet{lookup}"

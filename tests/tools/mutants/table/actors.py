@@ -532,7 +532,7 @@ MUTANTS = [
         "L43-place",
         "a resource takes the place that a step has left for the next one",
         "actors/objects/test_overload.py::test_resource_cannot_take_the_place_of_the_next_step",
-        ("MailboxChannel._admits_own_call", "self.owner.is_running_sender()", "True"),
+        ("MailboxChannel._admits_own_call", "self.owner.is_in_running_work()", "True"),
     ),
 ]
 
