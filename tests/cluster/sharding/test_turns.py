@@ -20,7 +20,7 @@ from casty_trio.stores import MemoryStore
 from casty_trio.testing import Conditions, Simulation
 from tests.cluster.membership.simulated_clusters import NAME, PORT, Cluster, cluster, run
 from tests.cluster.remote.nodes import until
-from tests.helpers.internals import node_of_actor, runtime_of
+from tests.helpers.internals import runtime_of
 from tests.node.test_pollers_on_both_loops import VirtualTimeEnv
 
 SHARDS = 24
@@ -38,7 +38,7 @@ def small_bound(monkeypatch: pytest.MonkeyPatch) -> None:
 
 class Lamp(Actor):
     async def where(self) -> str:
-        return node_of_actor(self)
+        return self.ctx.cluster.node_id
 
 
 class Account(Entity[int], num_shards=SHARDS):
@@ -110,7 +110,7 @@ class SlowLamp(Lamp):
     @resource
     async def _connection(self) -> AsyncIterator[None]:
         yield
-        if node_of_actor(self) == "old":
+        if self.ctx.cluster.node_id == "old":
             self.closing.append(self.ctx.id)
             await self.all_are_closing.wait()
 
@@ -162,7 +162,7 @@ class Room(Actor):
 
     async def where(self, seconds: float = 0.0) -> str:
         await anyio.sleep(seconds)
-        return node_of_actor(self)
+        return self.ctx.cluster.node_id
 
     @reentrant
     async def think(self, seconds: float) -> str:
@@ -175,7 +175,7 @@ class Room(Actor):
     @reentrant
     async def follow(self) -> AsyncIterator[str]:
         while True:
-            yield node_of_actor(self)
+            yield self.ctx.cluster.node_id
             await anyio.sleep(1)
 
     @resource

@@ -18,7 +18,6 @@ from casty_trio.errors import RequestRefusedError, SettingsError
 from casty_trio.settings import AccessSettings
 from casty_trio.testing import Simulation
 from tests.cluster.membership.simulated_clusters import NAME, PORT, cluster, run
-from tests.helpers.internals import node_of_actor
 
 IDS = sorted(f"{tenant}-{number}" for tenant in ("acme", "zeta") for number in range(60))
 
@@ -27,7 +26,7 @@ Homes = list[tuple[str, str]]
 
 class Room(Actor):
     async def where(self) -> str:
-        return node_of_actor(self)
+        return self.ctx.cluster.node_id
 
     async def close(self) -> None:
         self.ctx.passivate()
