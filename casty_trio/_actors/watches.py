@@ -9,8 +9,9 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 import anyio
 
+from casty_trio._actors.asks.reply_slot import ReplySlot
 from casty_trio._actors.mailbox.items import WatchedActorEnded
-from casty_trio._actors.refs import LastingRef, ReplySlot, WatchableRef, Watcher
+from casty_trio._actors.refs import LastingRef, WatchableRef, Watcher
 
 if TYPE_CHECKING:
     from casty_trio._actors.mailbox.channel import MailboxChannel
@@ -95,13 +96,13 @@ class Watches:
 
     def add_ask(self, slot: ReplySlot) -> None:
         """Let an ask fail if the actor ends before the reply has come."""
-        slot.carrier = self
+        slot.report_end_to(self)
         self.watchers[slot] = None
 
     def ask_ended(self, slot: ReplySlot) -> None:
         """Undo `add_ask`: the ask no longer fails when this actor ends."""
         self.watchers.pop(slot, None)
-        slot.carrier = None  # the heap of deadlines may keep the ask for a while: it must not keep the actor
+        slot.forget_carrier()  # the heap of deadlines may keep the ask for a while: it must not keep the actor
 
     async def wait_ended(self) -> None:
         """Wait until the actor has ended."""

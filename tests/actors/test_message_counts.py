@@ -336,7 +336,7 @@ async def test_repeated_ask_that_an_actor_refuses_is_a_dead_letter() -> None:
     async with ActorSystem() as system:
         ref: Any = system.spawn(counter())
         slot = AskSlot(runtime_of(system), ref, 5.0, anyio.current_time())
-        slot.repeated = 1
+        slot.on_repeated()
         ref.deliver(Get(slot), slot)
         await wait_all_tasks_blocked()
         assert isinstance(slot.error, OutcomeUnknownError)

@@ -1,4 +1,4 @@
 """Requests with a reply: reply slots, timeouts, retries and the detection of deadlocks.
 
-Start with `ask`.
+Start with `reply_slot`, then `ask`.
 """

@@ -45,13 +45,20 @@ class Receipt(AskSlot):
         size: their size in bytes.
     """
 
-    items: int
-    size: int
-    on_end: Callable[[Receipt], None]
+    def __init__(
+        self, runtime: BaseRuntime, reader: object, items: int, size: int, on_end: Callable[[Receipt], None]
+    ) -> None:
+        super().__init__(runtime, reader, math.inf, runtime.clock())
+        self.items: int = items
+        self.size: int = size
+        self._on_end: Callable[[Receipt], None] | None = on_end
 
     def _close(self, asked: str | None = None) -> None:
         super()._close(asked)
-        self.on_end(self)
+        # The heap of deadlines may keep the ask for a while: it must not keep the sender.
+        on_end, self._on_end = self._on_end, None
+        assert on_end is not None  # an ask ends only once
+        on_end(self)
 
 
 class BufferedSender:
@@ -137,10 +144,7 @@ class BufferedSender:
         self._cancel_timer()
         if not self._unasked_items:
             return
-        receipt = Receipt(self._runtime, self._reader, math.inf, self._runtime.clock())
-        receipt.items = self._unasked_items
-        receipt.size = self._unasked_bytes
-        receipt.on_end = self._on_receipt_ended
+        receipt = Receipt(self._runtime, self._reader, self._unasked_items, self._unasked_bytes, self._on_receipt_ended)
         self._unasked_items = self._unasked_bytes = 0
         self._receipts[id(receipt)] = receipt
         self._runtime.add_open_ask(receipt)
@@ -148,7 +152,6 @@ class BufferedSender:
 
     def _on_receipt_ended(self, receipt: Receipt) -> None:
         del self._receipts[id(receipt)]
-        del receipt.on_end  # the heap of deadlines may keep the ask for a while: it must not keep this sender
         self._unconfirmed_items -= receipt.items
         self._unconfirmed_bytes -= receipt.size
         self._parking.unpark()

@@ -108,7 +108,9 @@ class ActorRef(Uncopied, Generic[M_contra], metaclass=_PlainChecks):
         """
         if running_tracers:
             message = self._traced(message)
-        if (holding_threads or method_calls.get()) and (calls := held_calls()) is not None:  # the first check saves a call
+
+        # The messages of a durable actor are held until its state is stored. The first condition only saves a call.
+        if (holding_threads or method_calls.get()) and (calls := held_calls()) is not None:
             calls.append(self._tell_later(message))
         else:
             self._tell_now(message)

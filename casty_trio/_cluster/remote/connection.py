@@ -18,14 +18,13 @@ from msgspec.structs import replace
 
 from casty_trio._actors.actor_task import late_reply_reason
 from casty_trio._actors.asks.ask import fail_unsent
+from casty_trio._actors.asks.reply_slot import AskId, Carrier, ReplySlot
 from casty_trio._actors.asks.retries import after_repetition
 from casty_trio._actors.metrics.meters import outcome_of
-from casty_trio._actors.refs import AskId, Callee, Carrier, ReplySlot, SentAsk
 from casty_trio._actors.runtime import ActorRuntime
 from casty_trio._base.env import running_thread
 from casty_trio._base.errors import LinkClosedError, LinkFullError, ProtocolError
 from casty_trio._base.refs.address import ActorAddress, certificate_uri
-from casty_trio._base.refs.keyed_message import AskKey
 from casty_trio._base.refs.ref import ActorRef
 from casty_trio._cluster.remote.admission import AdmissionControl
 from casty_trio._wire.serialization.codec import KEYED, TRACED, Codec
@@ -79,28 +78,44 @@ TIMEOUT_MARGIN: Final = 0.05
 
 
 class RemoteReplyRef(ReplySlot):
-    """The reply ref of an ask that has come in over a connection."""
+    """The reply ref of an ask that has come in over a connection.
 
-    __slots__ = ("__weakref__", "_asked", "_outcome", "_secret", "connection", "is_stream", "nested", "number")
-    held_by: object
+    It adds its fields to those of `ReplySlot`, under the same rule: only its own methods change them.
 
-    def __init__(self, connection: PeerConnection, number: int, deadline: float, asked: tuple[str, ...] = ()) -> None:
-        self.carrier: Carrier | None = None
-        self.closed = False
-        self.deadline = deadline
+    Parameters:
+        connection: gets the reply.
+        number: the number of the ask on that connection.
+        deadline: when the ask times out.
+        asked: the parts of the path of the asked actor.
+        frame: has brought the ask. None for a ref that was passed on in another message, and can only reply.
+
+    Attributes:
+        is_stream: whether the ask is the call of a generator.
+        is_returnable: whether the other end can send the message again, because no actor has seen it.
+    """
+
+    is_stream: bool = False
+    is_returnable: bool = False
+    _is_nested: bool = False
+    _secret: int = 0  # the number in `address`, drawn on first use
+    _outcome: str = "lost"  # for the metrics
+
+    def __init__(
+        self,
+        connection: PeerConnection,
+        number: int,
+        deadline: float,
+        asked: tuple[str, ...] = (),
+        frame: AskFrame | None = None,
+    ) -> None:
         self.connection: PeerConnection = connection
         self.number: int = number
-        self.watched: bool = False
-        self.may_call: bool = False
-        self.repeated: int = 0
-        self.given_id: AskId | None = None
-        self.key: AskKey | None = None
-        self.nested: bool = False
-        self.is_stream: bool = False
-        self.callee: Callee | None = None
+        self.deadline: float = deadline
         self._asked = asked
-        self._secret = 0
-        self._outcome = "lost"
+        if frame is not None:
+            self.watched: bool = frame.watch
+            self.may_call: bool = True
+            self.is_stream = frame.budget is None and getattr(frame, "name", "").endswith(STREAM_CALL)
 
     @property
     def address(self) -> ActorAddress:
@@ -117,13 +132,32 @@ class RemoteReplyRef(ReplySlot):
 
     @property
     def is_nested(self) -> bool:
-        return self.nested
+        return self._is_nested
 
     @property
     def ask_id(self) -> AskId:
         connection = self.connection
         receiver = 0 if connection.peer is None else connection.runtime.uid  # a node numbers its asks for each other node
         return self.given_id or (connection.link.peer.uid, receiver, self.number)
+
+    def on_entity_frame(self, *, ask_id: AskId | None, is_retry: bool, is_nested: bool, is_returnable: bool) -> None:
+        """Record the details that only the frame of an ask of an entity has."""
+        self.given_id: AskId | None = ask_id
+        self.repeated: int = int(is_retry)
+        self._is_nested = is_nested
+        self.is_returnable = is_returnable
+
+    def end_routing(self) -> None:
+        """Run the handler now if the routing has ended at an idle actor. From now on, the message needs a mailbox."""
+        self.may_call = False
+        if self.callee is not None:
+            message = self.called_with
+            self.called_with: object = None  # the ask may stay open for long, and must not keep its message
+            self.callee.handle_directly(message, self)
+
+    def on_stashed(self, ref: ActorRef[Any]) -> None:
+        super().on_stashed(ref)
+        self.is_returnable = False
 
     def _tell_now(self, message: object) -> None:
         connection = self.connection
@@ -132,11 +166,14 @@ class RemoteReplyRef(ReplySlot):
             return
         if running_thread() != connection.runtime.thread:
             connection.runtime.check_thread()
+
         try:
             connection.link.write(FrameKind.REPLY, self._encode(message))
         except (LinkClosedError, LinkFullError, PeerLimitError) as error:
+            # The cause is at the asker or in the network, so the actor gets no exception.
             self._refuse(message, error)
-        except Exception as error:  # too large, or not encodable
+        except Exception as error:
+            # The reply is too large or cannot be encoded. The actor gets the exception, and may send another reply.
             self.fail_unsent(error)
             raise
         self._close()
@@ -169,7 +206,7 @@ class RemoteReplyRef(ReplySlot):
 
     def fail(self, error: AskError) -> None:
         if not self.closed:
-            is_repeated_here = self.repeated and getattr(self, "sent", None) is not None  # the asker does not see this
+            is_repeated_here = self.repeated and self.sent is not None  # the asker does not see this
             self.connection.fail_ask(self.number, after_repetition(error) if is_repeated_here else error)
             self._outcome = outcome_of(error)
             self._close()
@@ -194,14 +231,14 @@ class RemoteReplyRef(ReplySlot):
 
     def on_delay(self, delay: Delay) -> None:
         """Relay to the asker why the reply is late, as reported by the node to which this one has forwarded the ask."""
-        self.reported: Delay = delay
+        self.reported: Delay | None = delay
         self.connection.report_delay(self.number, delay)
 
     def end(self) -> None:
         """End the ask without a notice to the asker, which does not wait any more."""
         now = self.connection.runtime.clock()
         self._outcome = "timeout" if now >= self.deadline - TIMEOUT_MARGIN else "cancelled"
-        self.deadline: float = now  # handlers see that no caller waits
+        self.deadline = now  # handlers see that no caller waits
         self._close()  # the asker has its own timeout
 
     def _encode(self, message: object) -> bytes:
@@ -212,17 +249,21 @@ class RemoteReplyRef(ReplySlot):
 
     def _close(self) -> None:
         self.closed: bool = True
-        self.held_by = self.callee = None
-        self.sent: SentAsk | None = None
+        self.held_by = self.callee = self.called_with = self.sent = None
+
+        # A ref that was passed on in another message is not the connection's entry for its number, and is not counted.
         connection = self.connection
         number = self.number
         if connection.incoming_asks.get(number) is self:
             del connection.incoming_asks[number]
             if number in connection.queries:
                 connection.queries.remove(number)
-            elif connection.peer is None:  # a node counts its own asks
+            elif connection.peer is None:
+                # The asker is a client. A node counts its own asks.
                 connection.runtime.meters.asks[self._outcome] += 1
-        if self.carrier is not None:  # the reply may have come in another way
+
+        # If this node has forwarded the ask, the reply may have come in another way, and the carrier still tracks the ask.
+        if self.carrier is not None:
             self.carrier.ask_ended(self)
 
 
@@ -335,15 +376,18 @@ class PeerConnection:
         handler = self._handlers.get(kind)
         if handler is None:
             raise ProtocolError(f"a frame of kind {kind} has no meaning here")
+
         try:
             handler(self, body)
         except OverloadedError as error:
+            # `accept_ask` has sent the refusal already. The connection stays open.
             self.runtime.dead_letter(error, self.runtime.dead_letters, f"an ask of {self.link.peer_name} above its quota")
-        slot, self._accepted_ask = self._accepted_ask, None
+
+        # If the frame has brought an ask, its message is routed now. Only now may the handler of an idle actor run.
+        slot = self._accepted_ask
         if slot is not None:
-            slot.may_call = False
-            if slot.callee is not None:  # the actor is idle: handle its message now
-                slot.callee.handle_directly(slot)
+            self._accepted_ask = None
+            slot.end_routing()
 
     def write_ref(self, ref: ActorRef[Any]) -> tuple[int, bytes]:
         """Encode a ref in a message that is sent on this connection. Returns its MessagePack extension type and payload."""
@@ -352,6 +396,7 @@ class PeerConnection:
     def read_ref(self, code: int, payload: memoryview) -> ActorRef[Any]:
         """Decode a ref in a message that was received on this connection. ``code`` is its MessagePack extension type."""
         if code == REPLY:
+            # Usually, this is the ask that has brought the message. Otherwise, the other end has passed a reply ref on.
             number = unpack_reply(payload)
             return self.incoming_asks.get(number) or RemoteReplyRef(self, number, math.inf)
         return self._refs.read_ref_of(self, code, payload)
@@ -391,6 +436,7 @@ class PeerConnection:
             OverloadedError: the client has reached its limit, and the ask has failed.
         """
         number = frame.ask
+        # The frame has the remaining seconds and no point in time, because the clocks of two machines differ.
         budget = frame.budget
         if budget is None:
             deadline = math.inf
@@ -400,24 +446,32 @@ class PeerConnection:
             raise ProtocolError(f"ask {number} of {self.link.peer_name} has {budget} seconds")
         if number < 0 or number in self.incoming_asks:
             raise ProtocolError(f"ask {number} of {self.link.peer_name} is open already, or no ask")
-        count = len(self.queries) if is_query else len(self.incoming_asks) - len(self.queries)
-        if count >= (self._max_queries if is_query else self._max_asks):
+
+        if is_query:
+            count = len(self.queries)
+            limit = self._max_queries
+        else:
+            count = len(self.incoming_asks) - len(self.queries)
+            limit = self._max_asks
+        if count >= limit:
             # The ask is refused, because letting it wait would hide the problem.
             text = f"{self.runtime.node_id} has {count} asks of this client open already: wait for replies"
             self.fail_ask(number, OverloadedError(text))
             self.runtime.meters.asks["overloaded"] += 1
             self._admission.ask_refused(self.link.peer_name)
             raise OverloadedError(text)  # not in a variable: the cycle with its traceback would keep the received bytes
-        slot = self.incoming_asks[number] = self._accepted_ask = RemoteReplyRef(self, number, deadline, asked)
-        slot.watched = frame.watch
-        slot.may_call = True
+
+        slot = RemoteReplyRef(self, number, deadline, asked, frame)
+        self.incoming_asks[number] = slot
+        self._accepted_ask = slot
         if is_query:
             self.queries.add(number)
+
         if budget is not None:
-            # Queries wait for events, so their timeouts are usual.
-            self._watch_deadline(slot, 0.0 if is_query else REPORT_EARLY if budget > 2 * REPORT_EARLY else budget / 2)
-        else:
-            slot.is_stream = getattr(frame, "name", "").endswith(STREAM_CALL)
+            # The timer fires early, to tell the asker why it has no reply yet. Queries wait for events, so their timeouts
+            # are usual, and need no explanation.
+            early = 0.0 if is_query else min(REPORT_EARLY, budget / 2)
+            self._watch_deadline(slot, early)
         return slot
 
     def fail_ask(self, number: int, error: Exception) -> None:
@@ -450,8 +504,7 @@ class PeerConnection:
         ``slot`` is the ask's reply ref. The client uses the number to report that there will be no reply.
         """
         self._last_asked = number = self._last_asked + 1
-        slot.carrier = self
-        slot.wire_number = number
+        slot.on_sent(self, number)
         self.asks_to_client[number] = slot
         return number
 

@@ -16,7 +16,7 @@ from typing import Any, Final, Protocol, TypeAlias
 
 import anyio
 
-from casty_trio._actors.refs import ReplySlot
+from casty_trio._actors.asks.reply_slot import ReplySlot
 from casty_trio._actors.service_nursery import ServiceNursery
 from casty_trio._base.failure_guards import catch_failures
 from casty_trio._base.failures import describe_error
@@ -127,7 +127,8 @@ class ShardQueries:
         if (shards.shard_type, type(query)) not in self._handlers:
             slot.fail(RequestRefusedError(f"{shards.shard_type!r} is not a served class of entities, so it cannot be read"))
             return
-        slot.carrier = opened = _OpenQuery(slot)
+        opened = _OpenQuery(slot)
+        slot.report_end_to(opened)
         key = shards, shards.shard_of(entity_id)
         self._open.setdefault(key, {})[opened] = None
         handler, context = self._handlers[shards.shard_type, type(query)]

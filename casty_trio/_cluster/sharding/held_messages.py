@@ -20,14 +20,16 @@ import msgspec
 from msgspec.structs import replace
 
 from casty_trio._actors.actor_task import ActorTask, running_task
+from casty_trio._actors.asks.reply_slot import BufferReason, ReplySlot
 from casty_trio._actors.asks.timeout_explainer import MOVE
 from casty_trio._actors.mailbox.channel import CLEAN_INTERVAL
 from casty_trio._actors.mailbox.message_size import MessageLoad
-from casty_trio._actors.refs import AskedMessage, ReplySlot
+from casty_trio._actors.refs import AskedMessage
 from casty_trio._base.errors import LinkClosedError, LinkFullError
 from casty_trio._base.failures import ShardMovedError
 from casty_trio._base.refs.traced_message import bare_message
 from casty_trio._cluster.membership.service import ClusterService
+from casty_trio._cluster.remote.connection import RemoteReplyRef
 from casty_trio._cluster.sharding.messages import Epoch, ForwardedMessage, HandOffComplete
 from casty_trio._wire.serialization.encoded_message import EncodedMessage
 from casty_trio._wire.serialization.types.method_calls import MethodCall, methods_of
@@ -41,9 +43,6 @@ if TYPE_CHECKING:
 
 EntityMessage: TypeAlias = tuple[str, Any, ReplySlot | None]
 """The id of the entity, the message, and the reply slot of an ask."""
-
-Reason: TypeAlias = Callable[[], tuple[WaitedFor, str]]
-"""Returns the reason why messages wait; see `ReplySlot.kept_for`."""
 
 MAX_HELD_BYTES: Final = 128 * 1024 * 1024
 """A `ShardMessageBuffer` is full when its messages take this many bytes."""
@@ -76,13 +75,13 @@ def mailbox_item(message: object, slot: ReplySlot | None) -> object:
     return message if slot is None else AskedMessage(message, slot)
 
 
-def keep_for(message: EntityMessage | None, reason: Reason | None) -> None:
+def keep_for(message: EntityMessage | None, reason: BufferReason | None) -> None:
     """Record why an ask waits in a buffer, for the message of its timeout error. Does nothing for a tell.
 
     Pass None as ``reason`` when the message leaves the buffer.
     """
     if message is not None and message[2] is not None:
-        message[2].kept_for = reason
+        message[2].on_buffered(reason)
 
 
 def fail_if_not_joined(cluster: ClusterService, message: EntityMessage) -> bool:
@@ -325,7 +324,7 @@ class OutgoingHandOff:
         """
         # The reply to a forwarded ask would have to pass through this node, which may be about to stop.
         slot = message[2]
-        if slot is not None and not slot.closed and getattr(slot, "returnable", False) and not _keeps_its_place(message):
+        if isinstance(slot, RemoteReplyRef) and slot.is_returnable and not slot.closed and not _keeps_its_place(message):
             slot.fail(ShardMovedError("its shard moves to another node"))
             return
         if slot is not None:

@@ -7,9 +7,10 @@ from itertools import islice
 from typing import Any
 
 from casty_trio._actors.asks.idempotency_keys import AskKey, KeyedMessage
+from casty_trio._actors.asks.reply_slot import ReplySlot
 from casty_trio._actors.cell import ActorCell
 from casty_trio._actors.mailbox.items import MESSAGES_WAITING, StoredItem
-from casty_trio._actors.refs import AskedMessage, ReplySlot
+from casty_trio._actors.refs import AskedMessage
 from casty_trio._base.held_calls import HeldCall, HeldTimer
 from casty_trio._base.interfaces.context import ActorContext
 from casty_trio._base.logs import family_of
@@ -128,7 +129,7 @@ class ActorHandle:
     def detach_from_stash(self, slot: ReplySlot) -> None:
         """Turn a stashed ask into a plain stashed message, because its handler has replied already."""
         self._cell.extras.stash.detach(slot)
-        slot.held_by = self._cell.current
+        slot.on_taken(self._cell.current)
 
     def drop_stashed_copy(self, slot: ReplySlot) -> None:
         """Remove the stashed copy of the ask ``slot``, which its caller has sent again. Without a copy, nothing happens."""

@@ -68,7 +68,8 @@ class ClientRequests:
         """
         frame = messages.unpack(messages.DataRequest, body)
         slot = connection.accept_ask(frame, "shared values")
-        slot.carrier = task = RequestTask()
+        task = RequestTask()
+        slot.report_end_to(task)
         self._nursery.start_soon(partial(self._serve, slot, task, frame.request), "shared values of a client")
 
     async def _serve(self, slot: RemoteReplyRef, task: RequestTask, request: messages.ValueRequest) -> None:

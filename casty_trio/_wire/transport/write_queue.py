@@ -163,6 +163,8 @@ class WriteQueue:
         if room < 0:  # there may be no room, or the message must be split
             self._write_slowly(kind, body, ROOM.get(kind, 1))
             return
+
+        # The first message wakes the task that writes. All messages that are queued until it runs leave in one write.
         self._room = room
         parts = self._parts
         if not parts:
@@ -261,13 +263,20 @@ class WriteQueue:
 
         Call it only after the previous bytes were written: it frees their room for waiting senders.
         """
+        # The previous bytes are written, so their room is free.
         self._sealed_bytes -= self._in_flight
         self._has_turn = False
         if self._waiters:
             self._admit_waiters()
         self._seal()
         self.peak = max(self.peak, self._sealed_bytes + self._control_size)
-        chunks, self._control, self._control_size = self._control, [], 0
+
+        chunks = self._control
+        self._control = []
+        self._control_size = 0
+
+        # Take at least one chunk of messages, and more up to `SLICE` bytes. So a control frame never waits behind a long
+        # queue. After a protocol error, only the GOODBYE leaves.
         sealed = self._sealed
         size = 0
         while sealed and not self._is_faulty and (not size or size + len(sealed[0]) <= SLICE):
@@ -275,6 +284,7 @@ class WriteQueue:
             size += len(chunks[-1])
         if size:
             self._ends_split = _is_split(chunks[-1])
+
         self._in_flight = size
         self.message_bytes_out += size
         data = b"".join(chunks)
