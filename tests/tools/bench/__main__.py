@@ -3,7 +3,6 @@
 python -m tests.tools.bench                                    casty_trio alone
 python -m tests.tools.bench --only 'local*' --baseline ../old  some programs, also with the package of another checkout
 python -m tests.tools.bench --peers --update-docs              all frameworks; writes the figures, the tables and the charts
-python -m tests.tools.bench --peers --only '*stream*' --update-docs    the same for the streams alone
 
 BENCH_LOOP=asyncio or BENCH_LOOP=uvloop selects another event loop than Trio.
 """
@@ -20,29 +19,34 @@ from fnmatch import fnmatch
 from functools import partial
 from pathlib import Path
 
-from tests.tools.bench.catalog import LOCAL_PEERS, OUR_PROGRAMS, PROGRAMS, STREAM_PROGRAMS
+from tests.tools.bench.catalog import GROUPS, LOCAL_PEERS, OUR_PROGRAMS, PROGRAMS
 from tests.tools.bench.machine import PACKAGES, installed, processor
 from tests.tools.bench.report import PAGE, README, as_text, updated
-from tests.tools.bench.results import PUBLISHED, PUBLISHED_STREAMS, Results, load, save
-from tests.tools.bench.runner import PACKAGE, ROOT, Run, best_of_core_counts, run_program, take_turns
+from tests.tools.bench.results import PUBLISHED, Results, load, save
+from tests.tools.bench.runner import PACKAGE, ROOT, Run, best_of_core_counts, drop_unpaired_runs, run_program, take_turns
+
+ROUNDS = 7
+"""The default, and the minimum for published figures. With three rounds, a ratio has varied from 0.51 to 0.94."""
 
 
-def parse() -> argparse.Namespace:
+def parse(arguments: list[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser("tests.tools.bench", description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--peers", action="store_true", help="also measure the other frameworks")
     parser.add_argument("--only", default="*", metavar="PATTERN", help="programs to run (default: all)")
-    parser.add_argument("--rounds", type=int, default=3, help="runs of each program (default: 3)")
+    parser.add_argument("--rounds", type=int, default=ROUNDS, help=f"runs of each program (default: {ROUNDS})")
     parser.add_argument("--timeout", type=float, default=120, help="seconds for one run (default: 120)")
     parser.add_argument("--baseline", type=Path, metavar="FOLDER", help="another checkout to compare with")
-    parser.add_argument("--json", type=Path, metavar="FILE", help="save each run here, and skip the runs that it has")
+    parser.add_argument("--json", type=Path, metavar="FILE", help="save each run here, and continue after the saved rounds")
     parser.add_argument("--update-docs", action="store_true", help="replace the figures of the documentation")
-    options = parser.parse_args()
+    options = parser.parse_args(arguments)
     known = PROGRAMS if options.peers else OUR_PROGRAMS
     options.programs = [program for program in known if fnmatch(program, options.only)]
     if not options.programs:
         parser.error(f"--only has to match one of: {', '.join(known)}")
-    if options.update_docs and options.programs not in (PROGRAMS, STREAM_PROGRAMS):
-        parser.error("--update-docs needs all programs or all streams: use --peers, alone or with --only '*stream*'")
+    if options.update_docs and options.programs != PROGRAMS:
+        parser.error("--update-docs needs all programs: use --peers, without --only")
+    if options.update_docs and options.rounds < ROUNDS:
+        parser.error(f"--update-docs needs at least {ROUNDS} rounds")
     if options.baseline and not (options.baseline / PACKAGE / "__init__.py").exists():
         parser.error(f"{options.baseline} is no checkout of {PACKAGE}")
     return options
@@ -67,21 +71,16 @@ def open_results(path: Path | None, rounds: int) -> Results:
     return results
 
 
-def publish(results: Results, programs: list[str]) -> None:
-    """Replace each published measurement that ``programs`` has repeated, and write the pages."""
-    others = [program for program in programs if program not in STREAM_PROGRAMS]
-    for path, names in ((PUBLISHED, others), (PUBLISHED_STREAMS, STREAM_PROGRAMS)):
-        if names:
-            save(replace(results, runs={name: runs for name, runs in results.runs.items() if name in names}), path)
+def publish(results: Results) -> None:
+    """Replace the published figures, and write the pages and the charts."""
+    save(results, PUBLISHED)
     for page in (README, PAGE):
-        page.write_text(updated(page, load(PUBLISHED), load(PUBLISHED_STREAMS)), encoding="utf-8")
-    # No chart shows streams.
-    if others:
-        runpy.run_module("tests.tools.pictures")
+        page.write_text(updated(page, results), encoding="utf-8")
+    runpy.run_module("tests.tools.pictures")
 
 
 def main() -> None:
-    options = parse()
+    options = parse(sys.argv[1:])
     programs: dict[str, Run] = {}
     for program in options.programs:
         programs[program] = partial(run_program, program, ROOT, options.timeout)
@@ -90,6 +89,7 @@ def main() -> None:
         if options.baseline and program in OUR_PROGRAMS:
             programs[f"{program} (baseline)"] = partial(run_program, program, options.baseline, options.timeout)
     results = open_results(options.json, options.rounds)
+    drop_unpaired_runs([[program for program in group if program in programs] for group in GROUPS], results)
     for progress in take_turns(programs, options.rounds, results):
         print(progress, file=sys.stderr)
         if options.json:
@@ -97,7 +97,7 @@ def main() -> None:
     print(as_text(results))
     complete = {program: runs for program, runs in results.runs.items() if len(runs) == options.rounds}
     if options.update_docs:
-        publish(replace(results, runs=complete), options.programs)
+        publish(replace(results, runs=complete))
     if failed := [program for program in programs if program not in complete]:
         sys.exit(f"failed: {', '.join(failed)}")
 

@@ -20,6 +20,10 @@ class Row:
     key: str
     programs: Mapping[str, str]
 
+    @property
+    def is_rate(self) -> bool:
+        return self.key.endswith("per_s")
+
 
 LOCAL = {OURS: "local messages plain", "pykka": "pykka_local", "xoscar": "xoscar_actors local"}
 LOCAL_ASYNC = LOCAL | {OURS: "local messages async"}
@@ -59,15 +63,6 @@ UNEVEN = {name: f"queues {name.lower()} uneven" for name in (OURS, "Celery")}
 SPAWNING = {OURS: "local actors plain"}
 MONITORED = {OURS: "monitored_calls"}
 
-STREAM_ROWS = (
-    Row("In one process", "items_per_s", LOCAL_STREAMS),
-    Row("... with `buffer=256`", "items_per_s", LOCAL_STREAMS | {OURS: "buffered_stream local"}),
-    Row("Between processes", "items_per_s", DIRECT_STREAMS),
-    Row("... with `buffer=256`", "items_per_s", DIRECT_BUFFERED),
-    Row("With a round trip of 20 ms", "items_per_s", DELAYED_STREAMS),
-    Row("... with `buffer=256`", "items_per_s", DELAYED_STREAMS | {OURS: "buffered_stream delayed"}),
-)
-
 TABLES: Mapping[str, Sequence[Row]] = {
     "Method calls per second": (
         Row("Awaited, in one process", "ask_per_s", METHODS),
@@ -75,7 +70,14 @@ TABLES: Mapping[str, Sequence[Row]] = {
         Row("Between processes, 64 callers", "ask_64_per_s", REMOTE_METHODS),
         Row("... one caller", "ask_per_s", REMOTE_METHODS),
     ),
-    "Items of one stream per second": STREAM_ROWS,
+    "Items of one stream per second": (
+        Row("In one process", "items_per_s", LOCAL_STREAMS),
+        Row("... with `buffer=256`", "items_per_s", LOCAL_STREAMS | {OURS: "buffered_stream local"}),
+        Row("Between processes", "items_per_s", DIRECT_STREAMS),
+        Row("... with `buffer=256`", "items_per_s", DIRECT_BUFFERED),
+        Row("With a round trip of 20 ms", "items_per_s", DELAYED_STREAMS),
+        Row("... with `buffer=256`", "items_per_s", DELAYED_STREAMS | {OURS: "buffered_stream delayed"}),
+    ),
     "Reentrant calls": (
         Row("Time of a reentrant call, in ordinary calls", "reentrant_times", REENTRANT),
         Row("20 000 told calls behind a `limit`, in MiB", "waiting_mib", REENTRANT),
@@ -152,11 +154,49 @@ SUMMARY = (
 )
 """The table of the README: rates from `TABLES`, also those in which we are behind."""
 
+GROUPS: Sequence[Sequence[str]] = (
+    (
+        "trio_by_hand",
+        "pykka_local methods",
+        "methods local",
+        "xoscar_actors local",
+        "local messages plain",
+        "pykka_local",
+        "local messages async",
+    ),
+    (
+        "client",
+        "xoscar_actors remote",
+        "methods remote",
+        "calls_ray",
+        "calls_casty_trio postgres",
+        "calls_casty postgres",
+        "calls_temporal",
+        "calls_dbos",
+        "calls_restate",
+        "workflows postgres",
+        "calls_dbos workflows",
+    ),
+    ("streams local", "xoscar_stream local", "buffered_stream local"),
+    ("streams direct", "xoscar_stream direct", "grpc_stream direct", "tractor_stream direct", "buffered_stream direct"),
+    ("streams delayed", "grpc_stream delayed", "tractor_stream delayed", "buffered_stream delayed"),
+    ("savina trio plain", "savina casty_trio plain", "savina pykka plain"),
+    ("savina trio await", "savina casty_trio await", "savina pykka await"),
+    ("calls_casty_trio sqlite", "calls_casty sqlite"),
+    ("queues pgqueuer tuned", "queues casty_trio tuned", "queues celery tuned", "queues procrastinate tuned"),
+    ("queues celery default", "queues casty_trio default", "queues procrastinate default"),
+    ("queues casty_trio uneven", "queues celery uneven"),
+    ("reentrant_calls",),
+    ("local actors plain",),
+    ("monitored_calls",),
+)
+"""The order of the programs in a round. The programs of a row follow one another, so that a slow minute affects them alike.
+
+Rows that share a program are in the same group.
+"""
+
 ROWS = [row for rows in TABLES.values() for row in rows]
-PROGRAMS = list(dict.fromkeys(program for row in ROWS for program in row.programs.values()))
-"""In the order of their turns. Compared programs are close together, so that a slow minute affects them alike."""
-STREAM_PROGRAMS = [program for program in PROGRAMS if any(program in row.programs.values() for row in STREAM_ROWS)]
-"""Their figures have their own file and conditions, so they can be published without a run of all frameworks."""
+PROGRAMS = [program for group in GROUPS for program in group]
 OUR_PROGRAMS = list(dict.fromkeys(row.programs[OURS] for row in ROWS))
 LOCAL_COLUMNS = (LOCAL, METHODS, LOCAL_STREAMS, SAVINA, SAVINA_AWAIT)
 LOCAL_PEERS = {each for programs in LOCAL_COLUMNS for each in programs.values()} - {*OUR_PROGRAMS}

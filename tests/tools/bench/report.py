@@ -2,7 +2,6 @@
 
 import re
 from collections.abc import Sequence
-from dataclasses import replace
 from pathlib import Path
 from statistics import median
 
@@ -14,6 +13,7 @@ README = ROOT / "README.md"
 PAGE = ROOT / "docs" / "reference" / "performance.md"
 END = "<!-- written by python -m tests.tools.bench --update-docs, not by hand -->"
 DASH = "\N{EN DASH}"
+RATIO = "Ratio"
 
 
 def number(value: float) -> str:
@@ -23,10 +23,23 @@ def number(value: float) -> str:
     return f"{float(f'{value:.3g}'):_.0f}".replace("_", "\N{NO-BREAK SPACE}")
 
 
+def ratio(value: float) -> str:
+    """Like `number`, but a small ratio keeps two significant digits."""
+    return f"{value:#.2g}" if value < 0.1 else number(value)
+
+
+def ratio_cell(row: Row, results: Results, layout: str) -> str:
+    """The median and the range of the ratios of a row, in the two fields of ``layout``."""
+    ratios = results.ratios(row)
+    if not ratios:
+        return DASH
+    return layout.format(ratio(median(ratios)), f"{ratio(min(ratios))}{DASH}{ratio(max(ratios))}")
+
+
 def cells(row: Row, results: Results, *, ranges: bool) -> dict[str, str]:
     """The median of each measured column. The best of several is bold."""
     series = results.series(row)
-    choose = max if row.key.endswith("per_s") else min
+    choose = max if row.is_rate else min
     best = number(choose(map(median, series.values()))) if len(series) > 1 else None
     texts = {}
     for column, figures in series.items():
@@ -37,23 +50,27 @@ def cells(row: Row, results: Results, *, ranges: bool) -> dict[str, str]:
     return texts
 
 
-def table(title: str, rows: Sequence[Row], results: Results, *, ranges: bool) -> str:
+def table(title: str, rows: Sequence[Row], results: Results) -> str:
+    """A column for each framework. A table with peers also has a column for the ratio to the best peer."""
     columns = list(dict.fromkeys(column for row in rows for column in row.programs))
+    if len(columns) > 1:
+        columns.append(RATIO)
+
     lines = [[title, *columns], ["---", *["---:"] * len(columns)]]
     for row in rows:
-        texts = cells(row, results, ranges=ranges)
+        texts = cells(row, results, ranges=True)
+        texts[RATIO] = ratio_cell(row, results, "{}<br><small>{}</small>")
         lines.append([row.title, *(texts.get(column, DASH) for column in columns)])
     return markdown(lines)
 
 
 def summary(rows: Sequence[Row], results: Results) -> str:
-    """A table of rates, with ours beside that of the fastest other framework."""
-    lines = [["Per second", OURS, "Best peer", "Its name"], ["---", "---:", "---:", "---"]]
+    """A table of rates, with ours beside that of the fastest other framework, and their ratio."""
+    lines = [["Per second", OURS, "Best peer", "Its name", f"{RATIO} (range)"], ["---", "---:", "---:", "---", "---:"]]
     for row in rows:
-        peers = [(median(figures), column) for column, figures in results.series(row).items() if column != OURS]
-        best = max(peers)[1] if peers else DASH
+        best = results.best_peer(row) or DASH
         texts = cells(row, results, ranges=False)
-        lines.append([row.title, texts.get(OURS, DASH), texts.get(best, DASH), best])
+        lines.append([row.title, texts.get(OURS, DASH), texts.get(best, DASH), best, ratio_cell(row, results, "{} ({})")])
     return markdown(lines)
 
 
@@ -61,30 +78,24 @@ def markdown(lines: Sequence[Sequence[str]]) -> str:
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
 
-def parts(page: Path, others: Results, streams: Results) -> dict[str, str]:
-    """The generated texts of `README` or `PAGE`, by name. The streams have their own measurement."""
-    results = replace(others, runs=others.runs | streams.runs)
-    for_streams = f"For streams, {streams.conditions[:1].lower()}{streams.conditions[1:]}"
+def parts(page: Path, results: Results) -> dict[str, str]:
+    """The generated texts of `README` or `PAGE`, by name."""
     if page == README:
-        # The length of the README is limited, so each measurement gets one line.
-        lines = [others.conditions] if streams.conditions == others.conditions else [others.conditions, for_streams]
-        conditions = "\n".join(line.replace("\n", " ") for line in lines)
+        # The length of the README is limited, so the conditions get one line.
+        conditions = results.conditions.replace("\n", " ")
         return {"comparison": f"{summary(SUMMARY, results)}\n\n{conditions}"}
-    texts = {title: table(title, rows, results, ranges=True) for title, rows in TABLES.items()}
-    return texts | {
-        "conditions": f"{others.conditions}\nThe packages were {others.versions}.",
-        "conditions of streams": f"{for_streams}\nThe packages were {streams.versions}.",
-    }
+    texts = {title: table(title, rows, results) for title, rows in TABLES.items()}
+    return texts | {"conditions": f"{results.conditions}\nThe packages were {results.versions}."}
 
 
-def updated(page: Path, others: Results, streams: Results) -> str:
+def updated(page: Path, results: Results) -> str:
     """The text of a page with these figures.
 
     Raises:
         ValueError: the page has no place for one of its parts.
     """
     text = page.read_text(encoding="utf-8")
-    for name, part in parts(page, others, streams).items():
+    for name, part in parts(page, results).items():
         start = f"<!-- figures: {name} -->"
         place = re.search(f"{re.escape(start)}(.*?){re.escape(END)}", text, re.DOTALL)
         if place is None:

@@ -2,13 +2,13 @@
 
 from dataclasses import dataclass, field
 from pathlib import Path
+from statistics import median
 
 import msgspec
 
-from tests.tools.bench.catalog import Row
+from tests.tools.bench.catalog import OURS, Row
 
 PUBLISHED = Path(__file__).with_name("figures.json")
-PUBLISHED_STREAMS = Path(__file__).with_name("stream_figures.json")
 
 
 @dataclass(frozen=True)
@@ -32,6 +32,20 @@ class Results:
             for column, program in row.programs.items()
         }
         return {column: figures for column, figures in found.items() if figures}
+
+    def best_peer(self, row: Row) -> str | None:
+        """The column with the best median, apart from ours. None if no peer was measured."""
+        medians = {column: median(figures) for column, figures in self.series(row).items() if column != OURS}
+        choose = max if row.is_rate else min
+        return choose(medians, key=medians.__getitem__) if medians else None
+
+    def ratios(self, row: Row) -> list[float]:
+        """For each round, our figure divided by the figure of `best_peer` in the same round."""
+        series = self.series(row)
+        peer = self.best_peer(row)
+        if peer is None or OURS not in series:
+            return []
+        return [ours / theirs for ours, theirs in zip(series[OURS], series[peer], strict=True)]
 
 
 def save(results: Results, path: Path) -> None:

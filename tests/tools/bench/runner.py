@@ -6,7 +6,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -68,6 +68,18 @@ def kill_with_descendants(pid: int) -> None:
     for process in (root, *root.children(recursive=True)):
         with suppress(psutil.NoSuchProcess):
             process.kill()
+
+
+def drop_unpaired_runs(groups: Iterable[Sequence[str]], results: Results) -> None:
+    """Remove the rounds that only a part of a group has finished, so that the whole group repeats them.
+
+    Otherwise, a continued measurement would divide figures that were measured at different times.
+    """
+    for group in groups:
+        runs_of_group = [results.runs.get(program, []) for program in group]
+        finished = min(map(len, runs_of_group), default=0)
+        for runs in runs_of_group:
+            del runs[finished:]
 
 
 def take_turns(programs: Mapping[str, Run], rounds: int, results: Results) -> Iterator[str]:
