@@ -1,4 +1,4 @@
 """Clients, which use a cluster without being members.
 
-Start with `client`. `streams` introduces the connections, and `stream_router` chooses one for each message.
+Start with `client`. `connections` introduces the connections, and `connection_router` chooses one for each message.
 """

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from casty_trio._actors.tracing.switch import untraced
 from casty_trio._base.failures import ClosedDuringAskError, describe_error
 from casty_trio._base.refs.address import ActorAddress
-from casty_trio._client.contact_stream import ContactStream
+from casty_trio._client.contact_connection import ContactConnection
 from casty_trio._client.refs import PAUSE, ClientRefs, ClusterRef
 from casty_trio._client.runtime import ClientRuntime, log
 from casty_trio._durable.engine.store_calls import RETRY
@@ -152,7 +152,7 @@ class _AskContactError(CastyError):
 class _StoreConnection:
     """A `RunConnection` that is open only while it is in use."""
 
-    def __init__(self, runtime: ClientRuntime, contact: ContactStream, directory: StoreDirectory) -> None:
+    def __init__(self, runtime: ClientRuntime, contact: ContactConnection, directory: StoreDirectory) -> None:
         self.problem: str = ""
         self._runtime = runtime
         self._contact = contact

@@ -71,7 +71,7 @@ def test_contact_forwards_messages_to_nodes_without_the_role() -> None:
                 assert await client.ask(ref, Where) == "a worker"
                 local = client.spawn(Behaviors.receive(client_actor))
                 assert await client.ask(ref, partial(Call, local)) == "local actor replied"
-                assert client.statistics().streams == 0
+                assert client.statistics().direct_connections == 0
                 assert node_of(worker).admission.statistics().refused == {"receptionist": 1}
                 # The first is learnt from the cluster, the second was given.
                 assert client.contact_points == (("node-1", PORT), ("node-2", PORT))

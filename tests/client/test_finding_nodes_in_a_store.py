@@ -139,7 +139,7 @@ def test_client_reads_the_new_secret_for_a_direct_connection() -> None:
                 await trio.sleep(3)
                 for number in range(8):
                     await client.ask(client.entity_ref("account", str(number)), deposit(1))
-                assert client.statistics().streams == 1
+                assert client.statistics().direct_connections == 1
                 assert access_statistics(second).refused == {"authentication": 1}
 
     simulate(scenario, seed=1)

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusterClient, ServiceKey
-from casty_trio._client.stream_router import SETTLED
+from casty_trio._client.connection_router import SETTLED
 from casty_trio.errors import AskError
 from casty_trio.events import Connected, Disconnected
 from casty_trio.testing import Simulation, simulate

@@ -146,7 +146,7 @@ class ConnectedClient(RemoteWatches):
 
     Attributes:
         connections: the last one is used for messages to the client. There are two if its contact is a node to which it
-            already had a direct stream.
+            already had a direct connection.
         absence: ends the watches soon, while there is no connection.
     """
 
@@ -204,7 +204,7 @@ class ClientGateway:
         """Use the new connection of a client for messages, and for the watches of its actors."""
         uid = connection.link.peer.uid
         client = self.clients.setdefault(uid, ConnectedClient())
-        # If the last one is a direct stream which the client still has, a new one goes before it: see `Offer`.
+        # If the last one is a direct connection which the client still has, a new one goes before it: see `Offer`.
         client.connections.insert(-1 if connection.link.peer.dial else len(client.connections), connection)
         if client.absence is not None:
             client.absence.close()

@@ -128,7 +128,7 @@ class Offer(msgspec.Struct, frozen=True, array_like=True):
     ``dial``, ``seen_uid`` and ``seen`` are for `CrossingDials`.
 
     Attributes:
-        dial: a number that increases with each dial of this node. A client sends 1 if it has a direct stream to the node
+        dial: a number that increases with each dial of this node. A client sends 1 if it has a direct connection to the node
             already, which the node then continues to use for its messages; otherwise 0.
         seen_uid: the uid in the latest offer of the receiver that the sender has accepted.
         seen: the ``dial`` of that offer.

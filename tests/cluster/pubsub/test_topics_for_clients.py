@@ -121,7 +121,7 @@ def test_client_sends_to_one_or_all_services_at_a_path() -> None:
         assert sorted(number for numbers in received_by_node.values() for number in numbers) == list(range(30))
         client.send_to_all("/service", Note(7))
         assert await take_received(received) == {"n1": [7], "n2": [7], "n3": [7]}
-        assert client.statistics().streams == 0
+        assert client.statistics().direct_connections == 0
         nodes.systems["n1"].client_receptionist().unregister_service(service_at(nodes, "n1"))
         await nodes.systems["n2"].stop(service_at(nodes, "n2"))
         await trio.sleep(0.2)

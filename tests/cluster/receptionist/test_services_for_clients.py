@@ -128,7 +128,7 @@ def test_client_finds_services_immediately_and_asks_them_directly() -> None:
         listing = client.lookup(ECHO)
         assert locations(listing) == ["n1/echo", "n2/echo", "n3/echo"]
         assert [await ask_echo(client, each.ref) for each in listing.instances] == [f"hello from n{n}" for n in (1, 2, 3)]
-        assert client.statistics().streams == 2
+        assert client.statistics().direct_connections == 2
         assert not client.lookup(ServiceKey[Message]("nothing"))
         assert [(entry.key, entry.node) for entry in client.topology.registry] == [("echo", (name, PORT)) for name in THREE]
 
@@ -266,7 +266,7 @@ def test_client_may_send_refs_that_it_has_received() -> None:
 
 
 def test_client_may_send_refs_that_it_has_received_before_their_node_became_its_contact() -> None:
-    """K7: it keeps its direct stream to that node."""
+    """K7: it keeps its direct connection to that node."""
     received: list[str] = []
 
     async def program(sim: Simulation, nodes: Cluster, client: ClusterClient) -> None:

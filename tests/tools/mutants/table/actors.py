@@ -357,7 +357,7 @@ MUTANTS = [
         "L28-contact",
         "a client holds its replies back while its contact leaves",
         "node/objects/test_moves_with_running_calls.py::test_reply_of_an_actor_in_a_client_passes_a_contact_that_leaves",
-        ("ContactStream._buffer_or_reroute", "is_reply_frame(message)", "False"),
+        ("ContactConnection._buffer_or_reroute", "is_reply_frame(message)", "False"),
     ),
     mutant(
         "L29",

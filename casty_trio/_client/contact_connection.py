@@ -56,9 +56,9 @@ from casty_trio._base.failures import ClosedDuringAskError
 from casty_trio._base.interfaces.events import Connected, Disconnected
 from casty_trio._base.logs import Log, library_logger
 from casty_trio._base.refs.address import format_address
+from casty_trio._client.connections import REDIRECT, ClientConnection, OnFrame, buffered_message, is_reply_frame, is_tell
 from casty_trio._client.contact_points import Contact, ContactFinder
 from casty_trio._client.runtime import ClientRuntime
-from casty_trio._client.streams import REDIRECT, OnFrame, Stream, buffered_message, is_reply_frame, is_tell
 from casty_trio._wire.transport import messages
 from casty_trio._wire.transport.frames import FrameKind
 from casty_trio._wire.transport.link import Link
@@ -84,7 +84,7 @@ CONTACT_CHANGE_TIMEOUT: Final = LAST_REPLIES_TIMEOUT + LAST_BYTES + LAST_SEARCH
 
 
 class ContactState(Enum):
-    """The states of a `ContactStream`; see the table above."""
+    """The states of a `ContactConnection`; see the table above."""
 
     SEARCHING = auto()
     SUBSCRIBING = auto()
@@ -94,11 +94,11 @@ class ContactState(Enum):
     CLOSED = auto()
 
 
-class ContactStream(Stream):
+class ContactConnection(ClientConnection):
     """The connection to the current contact: a node that has sent the state of the cluster.
 
     Attributes:
-        connections: the number of connections so far.
+        connections: the number of links so far.
         on_frame: called with each frame from the contact, or from a node with a direct connection.
         on_connect: called with the connection to each new contact.
         on_disconnect: called after the end of each connection.
@@ -192,7 +192,7 @@ class ContactStream(Stream):
                 break
             if self._active_link is link:
                 await self._changed.wait()
-                # Later messages must not overtake this one on another stream.
+                # Later messages must not overtake this one on another connection.
                 self.flushed_at: float = anyio.current_time()
         self.write(kind, body)
 
@@ -202,8 +202,8 @@ class ContactStream(Stream):
 
     # --- Connections ------------------------------------------------------------------------------------------------------
 
-    async def run(self, connection: tuple[Contact, Link] | None) -> None:
-        """Use the first connection, if there is one, and reconnect when it ends, until the client leaves its block.
+    async def run(self, dialled: tuple[Contact, Link] | None) -> None:
+        """Use the first link, if there is one, and reconnect when it ends, until the client leaves its block.
 
         Raises:
             ReconnectTimeoutError: there was no contact for ``reconnect_timeout`` seconds.
@@ -211,14 +211,14 @@ class ContactStream(Stream):
         reconnect_timeout = self._runtime.settings.client.reconnect_timeout
         try:
             while True:
-                if connection is not None:
-                    await self._use(*connection)
+                if dialled is not None:
+                    await self._use(*dialled)
                 if self._state is ContactState.CLOSED:
                     break
                 if self._state is ContactState.PAUSING:
                     await anyio.sleep_until(self._relays_until)
                     self._enter(ContactState.SEARCHING)
-                connection = await self._finder.connect(reconnect_timeout, is_first=False)
+                dialled = await self._finder.connect(reconnect_timeout, is_first=False)
         except ReconnectTimeoutError as error:  # also log it: the block may run in a thread that nobody waits for
             self._end_reason = self._runtime.failure = f"{error}: make a new client"
             log.error("the client ends: %s", self._end_reason)

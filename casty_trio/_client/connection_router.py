@@ -20,11 +20,11 @@ from casty_trio._base.refs.address import ActorAddress
 from casty_trio._base.refs.entity import shard_of
 from casty_trio._base.restart_strategies import Backoff
 from casty_trio._client.asks import ClientAsk
+from casty_trio._client.connections import REDIRECT, ClientConnection
+from casty_trio._client.contact_connection import ContactConnection
 from casty_trio._client.contact_points import SERVING
-from casty_trio._client.contact_stream import ContactStream
-from casty_trio._client.node_stream import NodeStream
+from casty_trio._client.direct_connection import DirectConnection
 from casty_trio._client.runtime import ClientRuntime
-from casty_trio._client.streams import REDIRECT, Stream
 from casty_trio.errors import UnknownActorError
 
 SETTLED: Final = 2.0
@@ -34,7 +34,7 @@ REDIAL: Final = Backoff(1.0, 600.0, jitter=0.5)
 """The time before the client dials a node again after a direct connection has ended, or could not be made."""
 
 
-class StreamPin(msgspec.Struct, eq=False):
+class ConnectionPin(msgspec.Struct, eq=False):
     """Keeps the messages for one shard, or for the actors of one node, on the same connection to preserve their order.
 
     Another connection could be faster, and a new message would overtake older ones. So the connection changes only when no
@@ -47,13 +47,13 @@ class StreamPin(msgspec.Struct, eq=False):
     | it is the call of a generator, and a node returns it | may still be on their way |
 
     Attributes:
-        stream: the connection.
+        connection: carries the messages.
         sent_at: when the last message was sent; minus infinity if it has arrived.
         unreturnable_at: the same for the last message that no node can return, which is any but the call of a generator.
         last_ask: the number of the last message if that is an ask; otherwise 0.
     """
 
-    stream: Stream
+    connection: ClientConnection
     sent_at: float
     unreturnable_at: float
     last_ask: int = 0
@@ -79,35 +79,35 @@ class StreamPin(msgspec.Struct, eq=False):
     def may_change(self, now: float) -> bool:
         """Whether the next message to this shard or node can use another connection without overtaking a message.
 
-        All messages sent on ``self.stream`` must count as delivered: because of a reply, or after `SETTLED` seconds.
+        All messages sent on ``self.connection`` must count as delivered: because of a reply, or after `SETTLED` seconds.
         """
-        stream = self.stream
-        if now - self.sent_at < SETTLED or now - stream.flushed_at < SETTLED or stream.buffered:
+        connection = self.connection
+        if now - self.sent_at < SETTLED or now - connection.flushed_at < SETTLED or connection.buffered:
             return False
-        return self.sent_at == -math.inf or stream.link is None or not stream.link.pending_bytes
+        return self.sent_at == -math.inf or connection.link is None or not connection.link.pending_bytes
 
 
-class StreamRouter:
-    """Chooses the stream for a message: a direct one to the node of the entity or actor, or the contact's.
+class ConnectionRouter:
+    """Chooses the connection for a message: a direct one to the node of the entity or actor, or the contact's.
 
     Messages use the contact if it is the node itself, if the shard has no node yet, or if the node accepts no clients or
-    could not be reached recently. A `StreamPin` delays changes of the stream, so that no message overtakes earlier ones.
+    could not be reached recently. A `ConnectionPin` delays a change of the connection, so that messages stay in order.
 
     Attributes:
-        contact: the stream to the contact.
+        contact: the connection to the contact.
         spread: the sharded types that have, or had, shards on other nodes than the contact, and since when. Before that, all
             their messages went through the contact. The time is minus infinity if the client has sent no messages before.
     """
 
-    def __init__(self, runtime: ClientRuntime, contact: ContactStream) -> None:
-        self.contact: ContactStream = contact
+    def __init__(self, runtime: ClientRuntime, contact: ContactConnection) -> None:
+        self.contact: ContactConnection = contact
         self.spread: dict[str, float] = {}
         self._runtime = runtime
         self._shard_homes: dict[str, tuple[Member | None, ...]] = {}
         self._contact_uid = 0
         self._members: dict[int, Member] = {}  # the members that can be dialled, by uid
-        self._streams: dict[int, NodeStream] = {}
-        self._pins: dict[tuple[str, int], StreamPin] = {}  # by type and shard, or by "" and the uid of a node
+        self._connections: dict[int, DirectConnection] = {}
+        self._pins: dict[tuple[str, int], ConnectionPin] = {}  # by type and shard, or by "" and the uid of a node
         # Nodes to which a connection has ended, by uid: how many dials have failed since, and when to dial again.
         self._lost: dict[int, tuple[int, float]] = {}
         self._told_at = -math.inf  # the time of the last tell that `to_contact` has routed
@@ -116,7 +116,7 @@ class StreamRouter:
 
     def __len__(self) -> int:
         """The number of direct connections."""
-        return len(self._streams)
+        return len(self._connections)
 
     def num_shards_of(self, shard_type: str) -> int:
         """The number of shards of a sharded type; 0 until a node has sent the state of the cluster.
@@ -158,13 +158,13 @@ class StreamRouter:
         known = {*self.spread, *uids, 0}
         self._pins = {key: pin for key, pin in self._pins.items() if (key[0] or key[1]) in known}
         self._lost = {uid: lost if uid in self._members else (0, now) for uid, lost in self._lost.items() if uid in uids}
-        for uid, stream in list(self._streams.items()):
+        for uid, connection in list(self._connections.items()):
             if uid in uids and uid not in self._members:  # a node that has left closes the connection itself
-                stream.close("the node cannot be reached, or takes no clients", flush=False)
+                connection.close("the node cannot be reached, or takes no clients", flush=False)
         if self._lost:
             self._runtime.call_later(REDIAL.delay(1, self._runtime.env.rng), self._reopen)
 
-    def to_entity(self, shard_type: str, entity_id: str, ask: ClientAsk | None) -> Stream:
+    def to_entity(self, shard_type: str, entity_id: str, ask: ClientAsk | None) -> ClientConnection:
         """Choose the connection for a message to an entity: directly to its shard's node if possible, else the contact.
 
         ``ask`` is None for a tell.
@@ -178,7 +178,7 @@ class StreamRouter:
             return self._to_member(homes[shard])
         return self._pinned((shard_type, shard), homes[shard], ask)
 
-    def to_contact(self, ask: ClientAsk | None) -> Stream:
+    def to_contact(self, ask: ClientAsk | None) -> ClientConnection:
         """Return the contact's connection, for a message that has no other way. ``ask`` is None for a tell."""
         if ask is None:
             self._told_at = self._runtime.actors.clock()
@@ -186,11 +186,11 @@ class StreamRouter:
 
     def _last_unconfirmed(self) -> float:
         """When the contact last got a message whose arrival no reply has confirmed; minus infinity if there is none."""
-        pinned = [pin.sent_at for pin in self._pins.values() if pin.stream is self.contact]
+        pinned = [pin.sent_at for pin in self._pins.values() if pin.connection is self.contact]
         # Until a type was spread, its messages went to the contact without a pin.
         return max([self._told_at, *self.spread.values(), *pinned])
 
-    def to_node(self, address: ActorAddress, ask: ClientAsk | None) -> Stream:
+    def to_node(self, address: ActorAddress, ask: ClientAsk | None) -> ClientConnection:
         """Choose the connection for a message to an actor's address: directly to its node if possible, else the contact.
 
         ``ask`` is None for a tell.
@@ -199,12 +199,12 @@ class StreamRouter:
         if not uid:
             place = (address.host, address.port)
             uid = next((each.uid for each in self._members.values() if each.address == place), 0)
-        stream = self._streams.get(uid)
-        if uid not in self._members and stream is not None and stream.link is not None:
-            return stream  # the node has left, and finishes its work
+        connection = self._connections.get(uid)
+        if uid not in self._members and connection is not None and connection.link is not None:
+            return connection  # the node has left, and finishes its work
         return self._pinned(("", uid), self._members.get(uid), ask)
 
-    def _pinned(self, key: tuple[str, int], member: Member | None, ask: ClientAsk | None) -> Stream:
+    def _pinned(self, key: tuple[str, int], member: Member | None, ask: ClientAsk | None) -> ClientConnection:
         """Return the connection for the next message to the destination ``key``, so that its messages stay in order.
 
         ``key`` is ``(shard type, shard)`` or ``("", node uid)``. While messages to ``key`` may be in flight, the result is
@@ -217,10 +217,12 @@ class StreamRouter:
         pin = self._pins.get(key)
         if pin is None:
             since = self.spread.get(key[0], -math.inf)
-            stream = self.contact if since > -math.inf else self._to_member(member)  # the contact may hold earlier messages
-            pin = self._pins[key] = StreamPin(stream, since, since)
+            connection = (
+                self.contact if since > -math.inf else self._to_member(member)
+            )  # the contact may hold earlier messages
+            pin = self._pins[key] = ConnectionPin(connection, since, since)
         if pin.may_change(now):
-            pin.stream = self._to_member(member)
+            pin.connection = self._to_member(member)
         pin.sent_at = now
         if ask is None or type(ask.slot) is not StreamAsk:
             pin.unreturnable_at = now
@@ -229,32 +231,32 @@ class StreamRouter:
             pin.last_ask = ask.number
             ask.on_reply = pin.on_reply
             ask.on_return = pin.on_return
-        return pin.stream
+        return pin.connection
 
-    def _to_member(self, member: Member | None) -> Stream:
+    def _to_member(self, member: Member | None) -> ClientConnection:
         """Return the direct connection to a member, and open it if necessary.
 
         Returns the connection to the contact if ``member`` is None, accepts no clients, or could not be reached recently.
         """
         if member is None or member.uid == self._contact_uid or member.uid not in self._members:
             return self.contact
-        stream = self._streams.get(member.uid)
+        connection = self._connections.get(member.uid)
         failures, dial_at = self._lost.get(member.uid, (0, -math.inf))
-        if stream is None:
+        if connection is None:
             if self._closing or not self._runtime.is_open or self._runtime.actors.clock() < dial_at:
                 return self.contact
-            stream = NodeStream(self._runtime, self.contact, member, self._unpin, self._on_end)
-            self._runtime.start_soon(stream.run, f"stream to {member.node_id}")
-            self._streams[member.uid] = stream  # not before `start_soon`, which raises if no event loop runs
-        if failures and stream.link is None:
+            connection = DirectConnection(self._runtime, self.contact, member, self._unpin, self._on_end)
+            self._runtime.start_soon(connection.run, f"connection to {member.node_id}")
+            self._connections[member.uid] = connection  # not before `start_soon`, which raises if no event loop runs
+        if failures and connection.link is None:
             return self.contact  # the last dial has failed, so messages do not wait for this one
-        return stream
+        return connection
 
-    def _on_end(self, stream: NodeStream) -> None:
-        """Forget a stream that has ended, and dial the node again later."""
-        uid = stream.member.uid
-        self._streams.pop(uid, None)
-        failures = 0 if stream.link is not None else self._lost.get(uid, (0, 0.0))[0] + 1
+    def _on_end(self, connection: DirectConnection) -> None:
+        """Forget a connection that has ended, and dial the node again later."""
+        uid = connection.member.uid
+        self._connections.pop(uid, None)
+        failures = 0 if connection.link is not None else self._lost.get(uid, (0, 0.0))[0] + 1
         delay = REDIAL.delay(failures + 1, self._runtime.env.rng)
         self._lost[uid] = (failures, anyio.current_time() + delay)
         self._runtime.call_later(delay, self._reopen)
@@ -265,14 +267,14 @@ class StreamRouter:
             if uid in self._members and self._members[uid].status in SERVING:
                 self._to_member(self._members[uid])
 
-    def _unpin(self, stream: NodeStream) -> None:
-        """Route through the contact all shards whose messages have used the direct connection ``stream``.
+    def _unpin(self, connection: DirectConnection) -> None:
+        """Route through the contact all shards whose messages have used a direct ``connection``.
 
-        Messages for plain actors keep using ``stream`` as long as it is connected.
+        Messages for plain actors keep using ``connection`` as long as it is connected.
         """
         for (shard_type, _), pin in self._pins.items():
-            if pin.stream is stream and (shard_type or stream.link is None):
-                pin.stream = self.contact
+            if pin.connection is connection and (shard_type or connection.link is None):
+                pin.connection = self.contact
                 pin.sent_at = anyio.current_time()
                 pin.unreturnable_at = pin.sent_at
                 pin.last_ask = 0
@@ -280,13 +282,13 @@ class StreamRouter:
     async def wait_for_held_tells(self) -> None:
         """Wait until the tells that are held back for leaving nodes have been passed to the contact."""
         with anyio.move_on_after(REDIRECT):
-            for stream in list(self._streams.values()):
-                await stream.wait_for_held_tells()
+            for connection in list(self._connections.values()):
+                await connection.wait_for_held_tells()
 
     async def close(self) -> None:
         """Write all queued messages, and close the direct connections."""
         self._closing = True
-        for stream in self._streams.values():
-            stream.close("the client leaves", flush=True)
-        for stream in list(self._streams.values()):
-            await stream.ended.wait()
+        for connection in self._connections.values():
+            connection.close("the client leaves", flush=True)
+        for connection in list(self._connections.values()):
+            await connection.ended.wait()

@@ -1,4 +1,4 @@
-"""Direct streams from a client to the nodes that host its entities."""
+"""Direct connections from a client to the nodes that host its entities."""
 
 import re
 from collections.abc import Awaitable, Callable
@@ -21,8 +21,8 @@ from casty_trio import (
     ShardEnvelope,
     Terminated,
 )
-from casty_trio._client.node_stream import NodeStream
-from casty_trio._client.stream_router import SETTLED
+from casty_trio._client.connection_router import SETTLED
+from casty_trio._client.direct_connection import DirectConnection
 from casty_trio._wire.transport.link import Link
 from casty_trio.errors import AskError, AskTimeoutError, HandshakeError, OutcomeUnknownError
 from casty_trio.settings import ShardingSettings
@@ -72,13 +72,13 @@ def with_two_nodes(program: Program, assignments: list[int], **settings: Any) ->
 
 
 def test_client_sends_messages_directly_to_the_hosting_node() -> None:
-    """K1: including the first message. There is one stream per node, which is opened for the first message."""
+    """K1: including the first message. There is one connection per node, which is opened for the first message."""
 
     async def program(sim: Simulation, nodes: list[ClusteredActorSystem], client: ClusterClient, desks: Desks) -> None:
-        assert client.statistics().streams == 0
+        assert client.statistics().direct_connections == 0
         found = {str(number): await client.ask(desks, to_entity(str(number), Where)) for number in range(20)}
         assert set(found.values()) == {"node-1", "node-2"}
-        assert client.statistics().streams == 1
+        assert client.statistics().direct_connections == 1
         assert client.statistics().connections == 1
         assert sum(each.link.peer.role == "client" for each in node_of(nodes[1]).connections) == 1
         for number, node in found.items():
@@ -119,7 +119,7 @@ def test_messages_for_an_unreachable_node_go_through_the_contact() -> None:
         assert 2.9 < trio.current_time() - before < 3.2
         assert await client.ask(desks, to_entity("a", Where)) == "node-2"
         assert trio.current_time() - before < 3.3
-        assert client.statistics().streams == 0
+        assert client.statistics().direct_connections == 0
         assert messages_forwarded_by(nodes[0]) == 12
         for _ in range(120):  # the client dials the node again several times
             with trio.fail_after(0.5):
@@ -129,7 +129,7 @@ def test_messages_for_an_unreachable_node_go_through_the_contact() -> None:
     with_two_nodes(program, [1] * SHARDS)
 
 
-def test_broken_stream_fails_only_written_asks() -> None:
+def test_broken_connection_fails_only_written_asks() -> None:
     """K5: their outcome is unknown. Other messages take another route."""
 
     async def program(sim: Simulation, nodes: list[ClusteredActorSystem], client: ClusterClient, desks: Desks) -> None:
@@ -149,7 +149,7 @@ def test_broken_stream_fails_only_written_asks() -> None:
     with_two_nodes(program, [1] * SHARDS)
 
 
-def test_lost_stream_is_logged_with_its_unconfirmed_bytes(caplog: pytest.LogCaptureFixture) -> None:
+def test_lost_connection_is_logged_with_its_unconfirmed_bytes(caplog: pytest.LogCaptureFixture) -> None:
     """L4: the messages were written, so the client does not know whether they have arrived."""
 
     async def program(sim: Simulation, nodes: list[ClusteredActorSystem], client: ClusterClient, desks: Desks) -> None:
@@ -185,9 +185,9 @@ def test_asks_fail_when_the_contact_reports_their_node_as_unreachable() -> None:
     with_two_nodes(program, assignments)
 
 
-def test_send_waits_for_room_in_a_direct_stream() -> None:
+def test_send_waits_for_room_in_a_direct_connection() -> None:
     async def program(sim: Simulation, nodes: list[ClusteredActorSystem], client: ClusterClient, desks: Desks) -> None:
-        for number in range(1_200):  # more than fits while the stream is being opened
+        for number in range(1_200):  # more than fits while the connection is being opened
             await desks.send(ShardEnvelope("b", Note(number)))
         assert await client.ask(desks, to_entity("b", Notes)) == tuple(range(1_200))
         await desks.send(ShardEnvelope("a", Note(0)))
@@ -197,13 +197,13 @@ def test_send_waits_for_room_in_a_direct_stream() -> None:
             await desks.send(ShardEnvelope("a", Note(number)))
         sim.network.set_conditions(Conditions(), between=("client-1", "node-2"))
         assert await client.ask(desks, to_entity("a", Notes), timeout=60) == tuple(range(1_500))
-        assert client.statistics().streams == 1
+        assert client.statistics().direct_connections == 1
 
     with_two_nodes(program, [1] * SHARDS, settings=small_link())
 
 
 @pytest.mark.parametrize("how", ["tell", "send"])
-def test_unwritten_messages_of_a_broken_stream_go_through_the_contact(how: str) -> None:
+def test_unwritten_messages_of_a_broken_connection_go_through_the_contact(how: str) -> None:
     """W5: in order, before later messages, and only once."""
 
     async def program(sim: Simulation, nodes: list[ClusteredActorSystem], client: ClusterClient, desks: Desks) -> None:
@@ -283,7 +283,7 @@ async def start_reader(node: ClusteredActorSystem, client: ClusterClient) -> tup
 
 
 def with_two_connections(program: Callable[[ClusteredActorSystem, ClusterClient, ActorRef[str], list[str]], Any]) -> None:
-    """Simulate a client with a direct stream to a node that has become its contact.
+    """Simulate a client with a direct connection to a node that has become its contact.
 
     The program gets this node, the client, the node's ref to an actor of the client, and the list of the actor's messages.
     At first, 2000 messages are on their way to the actor.
@@ -306,8 +306,8 @@ def with_two_connections(program: Callable[[ClusteredActorSystem, ClusterClient,
 
 
 @pytest.mark.parametrize(("peer", "pause"), [("client-1", 0), ("client-1", 30), ("node-1", 7)])
-def test_ref_to_a_local_actor_survives_a_lost_stream(peer: str, pause: float) -> None:
-    """K2: the client opens the stream again by itself, because the node cannot; also after the cluster has lost the node."""
+def test_ref_to_a_local_actor_survives_a_lost_connection(peer: str, pause: float) -> None:
+    """K2: the client reconnects by itself, because the node cannot; also after the cluster has lost the node."""
 
     async def program(sim: Simulation, nodes: list[ClusteredActorSystem], client: ClusterClient, desks: Desks) -> None:
         reader, received = await start_reader(nodes[1], client)
@@ -358,7 +358,7 @@ def test_watch_of_a_local_actor_outlives_one_of_two_connections() -> None:
     with_two_connections(program)
 
 
-def test_unopened_stream_queues_a_limited_number_of_messages() -> None:
+def test_unopened_connection_queues_a_limited_number_of_messages() -> None:
     """The rest is dropped and counted, and an ask waits."""
 
     async def program(sim: Simulation, nodes: list[ClusteredActorSystem], client: ClusterClient, desks: Desks) -> None:
@@ -372,7 +372,7 @@ def test_unopened_stream_queues_a_limited_number_of_messages() -> None:
     with_two_nodes(program, [1] * SHARDS, settings=small_link())
 
 
-def test_senders_wait_for_room_in_a_stream_that_is_being_opened() -> None:
+def test_senders_wait_for_room_in_a_connection_that_is_being_opened() -> None:
     async def program(sim: Simulation, nodes: list[ClusteredActorSystem], client: ClusterClient, desks: Desks) -> None:
         sim.network.set_conditions(Conditions(stalled=True), between=("client-1", "node-2"))
         async with trio.open_nursery() as nursery:
@@ -385,7 +385,7 @@ def test_senders_wait_for_room_in_a_stream_that_is_being_opened() -> None:
     with_two_nodes(program, [1] * SHARDS, settings=small_link())
 
 
-def test_waiting_senders_continue_when_the_stream_breaks() -> None:
+def test_waiting_senders_continue_when_the_connection_breaks() -> None:
     async def program(sim: Simulation, nodes: list[ClusteredActorSystem], client: ClusterClient, desks: Desks) -> None:
         assert await client.ask(desks, to_entity("a", Where)) == "node-2"
         sim.network.set_conditions(Conditions(stalled=True), between=("client-1", "node-2"))
@@ -415,27 +415,27 @@ def test_client_continues_when_another_node_refuses_it() -> None:
     with_two_nodes(program, [1] * SHARDS)
 
 
-def test_stream_that_is_abandoned_when_its_dial_ends_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_connection_that_is_abandoned_when_its_dial_ends_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
     async def program(sim: Simulation, nodes: list[ClusteredActorSystem], client: ClusterClient, desks: Desks) -> None:
         parts = client._parts
         [member] = [member for member in client.members if member.node_id == "node-2"]
-        stream = NodeStream(parts.runtime, parts.contact, member, parts.router._unpin, parts.router._on_end)
+        connection = DirectConnection(parts.runtime, parts.contact, member, parts.router._unpin, parts.router._on_end)
         dial = parts.runtime.dial
 
         async def dial_and_abandon(address: tuple[str, int]) -> Link:
             link = await dial(address)
-            stream.close("the node cannot be reached", flush=False)
+            connection.close("the node cannot be reached", flush=False)
             return link
 
         monkeypatch.setattr(parts.runtime, "dial", dial_and_abandon)
         with trio.fail_after(5):
-            await stream.run()
-        assert stream.link is None
+            await connection.run()
+        assert connection.link is None
 
     with_two_nodes(program, [1] * SHARDS)
 
 
-def test_exit_sends_messages_queued_for_an_unopened_stream() -> None:
+def test_exit_sends_messages_queued_for_an_unopened_connection() -> None:
     """K1: through the contact."""
 
     async def program(sim: Simulation, nodes: list[ClusteredActorSystem], client: ClusterClient, desks: Desks) -> None:
@@ -578,7 +578,7 @@ async def run_client(sim: Simulation, number: int, wrong: list[int]) -> None:
 
 @pytest.mark.long
 def test_two_hundred_clients_of_three_nodes_get_their_own_replies() -> None:
-    """K2: each client sends twenty asks. An actor replies after 100 ms, on a node that the client has no stream to."""
+    """K2: each client sends twenty asks. An actor replies after 100 ms, on a node that the client has no connection to."""
     wrong = list[int]()
 
     async def scenario(sim: Simulation) -> None:

@@ -6,7 +6,7 @@ DIALING --the node accepts--> CONNECTED --the node leaves--> LEAVING --the relay
 
 A leaving node *relays* the client's last messages to other nodes. Newer messages must not overtake them through the contact,
 so they wait. The relay is over when the node sends ``RELAY_DONE``, or after `REDIRECT` seconds. A failed dial, or the end of
-the connection, leads from each state to REDIRECTED. The stream never reconnects: `StreamRouter` creates a new one.
+the link, leads from each state to REDIRECTED. A `DirectConnection` never reconnects: `ConnectionRouter` creates a new one.
 
 | state      | a new tell              | a tell that was written | an ask that was written | the exit, with unsent tells  |
 | ---------- | ----------------------- | ----------------------- | ----------------------- | ---------------------------- |
@@ -20,7 +20,7 @@ the connection, leads from each state to REDIRECTED. The stream never reconnects
 3. The client never writes a tell twice. If the connection has ended before the node confirmed its bytes, it logs a warning.
 4. Within ``close_timeout``.
 
-The buffer is written in order on entering CONNECTED, and passed to the contact's stream on entering REDIRECTED. A tell that
+The buffer is written in order on entering CONNECTED, and passed to the `ContactConnection` on entering REDIRECTED. A tell that
 exceeds `LinkSettings.queue` is dropped with a warning. So are all buffered tells if a cancel scope ends the block.
 `send` buffers nothing: in DIALING and LEAVING, it waits for the next state.
 """
@@ -37,9 +37,9 @@ import anyio
 from casty_trio._base.errors import LinkClosedError, LinkFullError
 from casty_trio._base.interfaces.member import Member
 from casty_trio._base.logs import Log, library_logger
-from casty_trio._client.contact_stream import ContactStream
+from casty_trio._client.connections import REDIRECT, ClientConnection
+from casty_trio._client.contact_connection import ContactConnection
 from casty_trio._client.runtime import ClientRuntime
-from casty_trio._client.streams import REDIRECT, Stream
 from casty_trio._wire.transport.frames import FrameKind
 from casty_trio._wire.transport.link import Link
 from casty_trio._wire.transport.message_buffer import BufferedMessage
@@ -47,11 +47,11 @@ from casty_trio.errors import HandshakeError
 
 log: Log = library_logger("client")
 
-OnChange = Callable[["NodeStream"], None]
+OnChange = Callable[["DirectConnection"], None]
 
 
-class NodeStreamState(Enum):
-    """The states of a `NodeStream`; see the table above."""
+class DirectState(Enum):
+    """The states of a `DirectConnection`; see the table above."""
 
     DIALING = auto()
     CONNECTED = auto()
@@ -59,31 +59,31 @@ class NodeStreamState(Enum):
     REDIRECTED = auto()
 
 
-class NodeStream(Stream):
-    """A direct connection to one member, from the first message for it to the end of the connection.
+class DirectConnection(ClientConnection):
+    """A direct connection to one member, from the first message for it to the end of its link.
 
     Parameters:
         runtime: shared by all parts of the client.
-        contact: takes over the messages that this stream cannot send.
+        contact: takes over the messages that this connection cannot send.
         member: the node.
         on_redirect: called before messages are passed to the contact.
         on_end: called when the connection has ended, or could not be made.
     """
 
     def __init__(
-        self, runtime: ClientRuntime, contact: ContactStream, member: Member, on_redirect: OnChange, on_end: OnChange
+        self, runtime: ClientRuntime, contact: ContactConnection, member: Member, on_redirect: OnChange, on_end: OnChange
     ) -> None:
         super().__init__(runtime)
         self.member: Member = member
         self._contact = contact
         self._on_redirect = on_redirect
         self._on_end = on_end
-        self._state = NodeStreamState.DIALING
+        self._state = DirectState.DIALING
         self._route_known = anyio.Event()  # set if it is known which way messages take: this connection, or the contact
-        self._end_reason = ""  # why this client ends the stream
+        self._end_reason = ""  # why this client ends the connection
 
     def _link_for(self, kind: int) -> Link | None:
-        """Return the connection for a frame of this kind; None if there is none.
+        """Return the link for a frame of this kind; None if there is none.
 
         A leaving node still gets messages for its plain actors, but none for entities.
         """
@@ -95,7 +95,7 @@ class NodeStream(Stream):
             with suppress(LinkClosedError):
                 (link.write_always if message.ask else link.write)(message.kind, message.body)
                 return
-        if self._state is NodeStreamState.REDIRECTED and link is None:
+        if self._state is DirectState.REDIRECTED and link is None:
             self._contact.take_over(message)
         elif self._buffer.fits(message):
             self._buffer.add(message)
@@ -103,7 +103,7 @@ class NodeStream(Stream):
             raise LinkFullError(f"too much waits for the connection to {self.member.node_id} already")
 
     async def send(self, kind: int, body: bytes) -> None:
-        while (link := self._link_for(kind)) is not None or self._state is not NodeStreamState.REDIRECTED:
+        while (link := self._link_for(kind)) is not None or self._state is not DirectState.REDIRECTED:
             if link is None:
                 await self._route_known.wait()
                 continue
@@ -118,17 +118,17 @@ class NodeStream(Stream):
         await self._contact.send(kind, body)
 
     def _redirect_later(self) -> None:
-        self._state = NodeStreamState.LEAVING
+        self._state = DirectState.LEAVING
         self._route_known = anyio.Event()
         self._runtime.call_later(REDIRECT, self._redirect)
 
     def on_relay_done(self) -> None:
-        if self._state is NodeStreamState.LEAVING:
+        if self._state is DirectState.LEAVING:
             self._redirect()
 
     async def wait_for_held_tells(self) -> None:
         """Wait while tells are held back for a leaving node. After `close`, they would overtake those that it passes on."""
-        if self._state is NodeStreamState.LEAVING and self._buffer.count:
+        if self._state is DirectState.LEAVING and self._buffer.count:
             await self._route_known.wait()
 
     def _redirect(self) -> None:
@@ -136,7 +136,7 @@ class NodeStream(Stream):
 
         Messages for plain actors of the node keep using the direct connection while it lasts.
         """
-        self._state = NodeStreamState.REDIRECTED
+        self._state = DirectState.REDIRECTED
         self._route_known.set()
         self._on_redirect(self)
         for message in self._buffer.take():
@@ -167,7 +167,7 @@ class NodeStream(Stream):
                 if self._end_reason:
                     self.link.abandon(self._end_reason)
                 else:
-                    self._state = NodeStreamState.CONNECTED
+                    self._state = DirectState.CONNECTED
                 self._runtime.direct.add(self.member.address)
                 self._flush(self.link)
                 self._route_known.set()

@@ -1,14 +1,15 @@
 """The base class of a client's connections to nodes: writes messages in order, or buffers them.
 
-`ContactStream` (`contact_stream.py`) is the connection to one contact, which passes messages on to other nodes. It
-reconnects. `NodeStream` (`node_stream.py`) is a direct connection to another node. Both modules have a table of their
-states. `StreamRouter` (`stream_router.py`) chooses the stream for each message.
+A `ClientConnection` has a buffer, and at most one `Link` at a time. It exists before its link is open, and after that link
+has ended. `ContactConnection` (`contact_connection.py`) leads to the contact, which passes messages on to other nodes. It
+reconnects. `DirectConnection` (`direct_connection.py`) leads to one other node. Both modules have a table of their states.
+`ConnectionRouter` (`connection_router.py`) chooses the connection for each message.
 
-An ask that finds its connection full waits in the buffer of the stream, until its timeout. Later messages queue up behind
+An ask that finds the link full waits in the buffer of the connection, until its timeout. Later messages queue up behind
 it, and a task writes this *backlog* in order. Asks do not count towards the limits of the buffer, because each has a caller
 that waits. If there is no room for a tell, it is dropped with a warning, whereas `send` waits.
 
-A connection ends when the node closes it, when the network reports an error, or when nothing has come from the node for
+A link ends when the node closes it, when the network reports an error, or when nothing has come from the node for
 `LinkSettings.dead_after` seconds; see `Link.run`. Asks that were written fail with `OutcomeUnknownError`, because the node
 may have handled them. Only asks of durable entities are sent again (`ClientAsks.repeat`), because these entities recognize a
 repetition.
@@ -65,13 +66,13 @@ def is_tell(message: BufferedMessage) -> bool:
     return not message.ask and not is_reply_frame(message)
 
 
-class Stream(ABC):
-    """Writes messages for one node to its connection, or buffers them until there is one.
+class ClientConnection(ABC):
+    """Writes messages for one node to its `Link`, or buffers them until there is one.
 
     Attributes:
-        link: the connection, while there is one.
+        link: the open link to the node, while there is one.
         flushed_at: when the buffered messages were written last, in the event loop's time.
-        ended: set when the stream has ended for good.
+        ended: set when the connection has ended for good.
     """
 
     def __init__(self, runtime: ClientRuntime) -> None:
@@ -83,21 +84,21 @@ class Stream(ABC):
         self._runtime = runtime
         self._asks = runtime.asks
         self._buffer = MessageBuffer(limits.queue, max_size=limits.max_message, limits_asks=False)
-        self._full_link: Link | None = None  # the connection on which the buffered messages wait for room
+        self._full_link: Link | None = None  # the link on which the buffered messages wait for room
         self._changed = anyio.Event()  # set and replaced when the backlog shrinks, or a contact is found or lost
 
     @property
     def has_backlog(self) -> bool:
-        """Whether there is a connection, and the buffered messages wait for room on it."""
+        """Whether there is a link, and the buffered messages wait for room on it."""
         return self._active_link is not None and self._active_link is self._full_link
 
     @property
     def buffered(self) -> int:
-        """The number of messages that wait for the connection."""
+        """The number of messages that wait for a link, or for room on it."""
         return len(self._buffer)
 
     def write(self, kind: int, body: bytes, ask: int = 0) -> None:
-        """Queue a message, or buffer it until there is a connection. With the number of its ``ask``, it may wait for room.
+        """Queue a message, or buffer it until there is a link. With the number of its ``ask``, it may wait for room.
 
         Raises:
             LinkFullError: there is no room for a tell.
@@ -131,7 +132,7 @@ class Stream(ABC):
 
     async def _write_backlog(self, link: Link) -> None:
         """Write the buffered messages whenever ``link`` has room, until none is left or the link is out of use."""
-        with suppress(LinkClosedError):  # the rest waits for the next connection
+        with suppress(LinkClosedError):  # the rest waits for the next link
             while self._buffer and link is self._active_link:
                 with suppress(MessageTooLargeError):  # `_write_buffered` drops it
                     await link.wait_for_room(self._buffer.first.kind, self._buffer.first.body)
@@ -196,19 +197,19 @@ class Stream(ABC):
 
     @abstractmethod
     def _buffer_or_reroute(self, message: BufferedMessage) -> None:
-        """Buffer a message for which there is no usable connection. The errors are those of `write`.
+        """Buffer a message for which there is no usable link. The errors are those of `write`.
 
-        A direct stream whose node has left or cannot be reached passes the message to the contact instead.
+        A direct connection whose node has left or cannot be reached passes the message to the contact instead.
         """
 
     def is_waiting(self, ask: int) -> bool:
-        """Whether the message of an ask waits for a connection, or for room on it."""
+        """Whether the message of an ask waits for a link, or for room on it."""
         return self._buffer.has_ask(ask)
 
     def cancel(self, ask: int) -> None:
         """Cancel the ask with this number: drop its message if it is still buffered, or tell the node to skip it."""
         if not self._buffer.remove_ask(ask) and self.link is not None:
-            with suppress(LinkClosedError):  # also on a full connection, because a stream has no deadline that would end it
+            with suppress(LinkClosedError):  # also on a full link, because a generator has no deadline that would end it
                 self.link.write_always(FrameKind.CANCEL, messages.pack(messages.CancelFrame(ask)))
 
     def refuse_reply(self, body: bytes) -> None:
@@ -244,13 +245,13 @@ class Stream(ABC):
         """Handle a leaving node's confirmation that the messages it has passed on have arrived, so none can be overtaken."""
 
     def take_over(self, message: BufferedMessage) -> None:
-        """Send a message from the buffer of another stream, or buffer it here. If that fails, it is dropped."""
+        """Send a message from the buffer of another connection, or buffer it here. If that fails, it is dropped."""
         ask = self._asks.open.get(message.ask)
         if ask is not None:
             if ask.repeated and self._asks.is_old(ask):  # the client's machine was suspended
                 self._asks.end_old(ask)
                 return
-            ask.stream = self
+            ask.connection = self
         try:
             self.write(message.kind, message.body, message.ask)
         except (LinkClosedError, LinkFullError, MessageTooLargeError) as error:
@@ -267,7 +268,7 @@ class Stream(ABC):
             self._runtime.warn_of_dropped_tell(error)
 
     def _flush(self, link: Link) -> None:
-        """Write the buffered messages to a new connection, and use it from now on."""
+        """Write the buffered messages to a new link, and use it from now on."""
         if self._buffer:
             self.flushed_at = anyio.current_time()
         self._active_link = link
@@ -279,7 +280,7 @@ class Stream(ABC):
             self._full_link = None
 
     def _end_link(self, reason: str) -> None:
-        """Clean up after the connection has ended: put its unsent messages back at the start of the buffer.
+        """Clean up after the link has ended: put its unsent messages back at the start of the buffer.
 
         Asks that were already sent fail with ``OutcomeUnknownError(reason)``, or are repeated if their entity is durable.
         """
@@ -303,8 +304,8 @@ class Stream(ABC):
         self._asks.fail_all(OutcomeUnknownError(reason), self._has_written)
 
     def _has_written(self, ask: ClientAsk) -> bool:
-        """Whether an ask's message was passed to this stream's connection, so that the node may have handled it."""
-        return ask.stream is self and not self.is_waiting(ask.number)
+        """Whether an ask's message was passed to the link of this connection, so that the node may have handled it."""
+        return ask.connection is self and not self.is_waiting(ask.number)
 
 
-OnFrame = Callable[[Stream, Link, int, memoryview], None]
+OnFrame = Callable[[ClientConnection, Link, int, memoryview], None]

@@ -1,4 +1,4 @@
-"""The stream that a client chooses for a message when the cluster has changed."""
+"""The connection that a client chooses for a message when the cluster has changed."""
 
 import random
 from types import SimpleNamespace
@@ -9,15 +9,15 @@ import trio.testing
 
 from casty_trio._base.interfaces.events import TopologySnapshot
 from casty_trio._base.interfaces.member import Member, MemberStatus
-from casty_trio._client.node_stream import NodeStream
-from casty_trio._client.stream_router import SETTLED, StreamRouter
+from casty_trio._client.connection_router import SETTLED, ConnectionRouter
+from casty_trio._client.direct_connection import DirectConnection
 from casty_trio.settings import Settings
 
 CONTACT, OTHER = (Member(number, f"node-{number}", 25_520, f"n{number}", (), MemberStatus.UP) for number in (1, 2))
 
 
 class Router:
-    """A `StreamRouter` whose streams never connect."""
+    """A `ConnectionRouter` whose connections never connect."""
 
     def __init__(self) -> None:
         runtime: Any = SimpleNamespace(
@@ -32,7 +32,7 @@ class Router:
         )
         contact: Any = SimpleNamespace(link=None, flushed_at=-1e9, buffered=0)
         self.contact: Any = contact
-        self.router = StreamRouter(runtime, contact)
+        self.router = ConnectionRouter(runtime, contact)
 
     def update(self, **homes: tuple[Member, ...]) -> None:
         """Report the homes of the shards of each type."""
@@ -40,14 +40,14 @@ class Router:
         self.router.update(TopologySnapshot(members, CONTACT, (), tuple(homes.items())), members, CONTACT.uid)
 
     def is_direct(self, shard_type: str = "cart") -> bool:
-        """Whether the next message for the entity "a" uses a direct stream."""
-        stream = self.router.to_entity(shard_type, "a", None)
-        assert stream is self.contact or isinstance(stream, NodeStream)
-        return stream is not self.contact
+        """Whether the next message for the entity "a" uses a direct connection."""
+        connection = self.router.to_entity(shard_type, "a", None)
+        assert connection is self.contact or isinstance(connection, DirectConnection)
+        return connection is not self.contact
 
 
 def test_messages_keep_their_order_when_a_sharded_type_returns() -> None:
-    """W5: the contact may still hold messages, although earlier ones took a direct stream before the type had ended."""
+    """W5: the contact may still hold messages, although earlier ones took a direct connection before the type had ended."""
 
     async def scenario() -> None:
         client = Router()
