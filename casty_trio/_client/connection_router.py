@@ -14,6 +14,7 @@ import anyio
 import msgspec
 
 from casty_trio._actors.objects.stream_reader import StreamAsk
+from casty_trio._base.errors import ShardCountError
 from casty_trio._base.interfaces.events import TopologySnapshot
 from casty_trio._base.interfaces.member import Member
 from casty_trio._base.refs.address import ActorAddress
@@ -76,6 +77,13 @@ class ConnectionPin(msgspec.Struct, eq=False):
         if ask == self.last_ask:
             self.sent_at = self.unreturnable_at
 
+    def on_redirect(self, contact: ContactConnection, now: float) -> None:
+        """Switch to the contact, which takes over the unsent messages of a direct connection. They count as sent ``now``."""
+        self.connection = contact
+        self.sent_at = now
+        self.unreturnable_at = now
+        self.last_ask = 0
+
     def may_change(self, now: float) -> bool:
         """Whether the next message to this shard or node can use another connection without overtaking a message.
 
@@ -95,6 +103,8 @@ class ConnectionRouter:
 
     Attributes:
         contact: the connection to the contact.
+        num_shards: the number of shards of each sharded type, from the cluster or from the program. It is 0 if neither has
+            named one.
         spread: the sharded types that have, or had, shards on other nodes than the contact, and since when. Before that, all
             their messages went through the contact. The time is minus infinity if the client has sent no messages before.
     """
@@ -102,6 +112,7 @@ class ConnectionRouter:
     def __init__(self, runtime: ClientRuntime, contact: ContactConnection) -> None:
         self.contact: ContactConnection = contact
         self.spread: dict[str, float] = {}
+        self.num_shards: dict[str, int] = {}
         self._runtime = runtime
         self._shard_homes: dict[str, tuple[Member | None, ...]] = {}
         self._contact_uid = 0
@@ -112,7 +123,6 @@ class ConnectionRouter:
         self._lost: dict[int, tuple[int, float]] = {}
         self._told_at = -math.inf  # the time of the last tell that `to_contact` has routed
         self._closing = False
-        contact.last_unconfirmed = self._last_unconfirmed
 
     def __len__(self) -> int:
         """The number of direct connections."""
@@ -125,10 +135,22 @@ class ConnectionRouter:
             UnknownActorError: the cluster has no such type.
         """
         if not self._contact_uid:
-            return self._runtime.num_shards.setdefault(shard_type, 0)
+            return self.num_shards.setdefault(shard_type, 0)
         if shard_type not in self._shard_homes:
             raise UnknownActorError(f"the cluster has no sharded type {shard_type!r}")
-        return self._runtime.num_shards[shard_type]
+        return self.num_shards[shard_type]
+
+    def declare_type(self, shard_type: str, num_shards: int | None) -> None:
+        """Record that the program uses a sharded type. ``num_shards`` is the number of shards that it has given, if any.
+
+        Raises:
+            ShardCountError: the cluster or an earlier call has named another number.
+            UnknownActorError: no number is known or given, and the cluster has no such type.
+        """
+        actual = self.num_shards.get(shard_type) or num_shards or self.num_shards_of(shard_type)
+        if num_shards not in (None, actual):
+            raise ShardCountError(f"{shard_type!r} has {actual} shards, not {num_shards}: they have to agree everywhere")
+        self.num_shards[shard_type] = actual
 
     def update(self, topology: TopologySnapshot, members: Iterable[Member], contact_uid: int) -> None:
         """Update the routes from a new state of the cluster. ``members`` are the reachable ones that accept clients."""
@@ -136,7 +158,7 @@ class ConnectionRouter:
         now = anyio.current_time()
         self._shard_homes = dict(topology.shard_homes)
         for name, homes in self._shard_homes.items():
-            self._runtime.num_shards[name] = len(homes)
+            self.num_shards[name] = len(homes)
             if name not in self.spread and any(home is not None and home.uid != contact_uid for home in homes):
                 self.spread[name] = -math.inf if is_first else now
         self.spread = {name: since for name, since in self.spread.items() if name in self._shard_homes}
@@ -184,7 +206,7 @@ class ConnectionRouter:
             self._told_at = self._runtime.actors.clock()
         return self.contact
 
-    def _last_unconfirmed(self) -> float:
+    def last_unconfirmed(self) -> float:
         """When the contact last got a message whose arrival no reply has confirmed; minus infinity if there is none."""
         pinned = [pin.sent_at for pin in self._pins.values() if pin.connection is self.contact]
         # Until a type was spread, its messages went to the contact without a pin.
@@ -274,10 +296,7 @@ class ConnectionRouter:
         """
         for (shard_type, _), pin in self._pins.items():
             if pin.connection is connection and (shard_type or connection.link is None):
-                pin.connection = self.contact
-                pin.sent_at = anyio.current_time()
-                pin.unreturnable_at = pin.sent_at
-                pin.last_ask = 0
+                pin.on_redirect(self.contact, anyio.current_time())
 
     async def wait_for_held_tells(self) -> None:
         """Wait until the tells that are held back for leaving nodes have been passed to the contact."""

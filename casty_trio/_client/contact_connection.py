@@ -97,24 +97,36 @@ class ContactState(Enum):
 class ContactConnection(ClientConnection):
     """The connection to the current contact: a node that has sent the state of the cluster.
 
-    Attributes:
-        connections: the number of links so far.
+    Parameters:
+        runtime: shared by all parts of the client.
+        finder: dials the next contact.
         on_frame: called with each frame from the contact, or from a node with a direct connection.
         on_connect: called with the connection to each new contact.
         on_disconnect: called after the end of each connection.
         last_unconfirmed: returns when the client last sent the contact a message whose arrival no reply has confirmed.
+
+    Attributes:
+        connections: the number of links so far.
     """
 
-    on_connect: Callable[[Link], None]
-    on_disconnect: Callable[[], None]
-    last_unconfirmed: Callable[[], float]
-    _timer: ScheduledCall  # ends the connection if no state arrives in time, and later if the node leaves
-
-    def __init__(self, runtime: ClientRuntime, finder: ContactFinder, on_frame: OnFrame) -> None:
+    def __init__(
+        self,
+        runtime: ClientRuntime,
+        finder: ContactFinder,
+        on_frame: OnFrame,
+        on_connect: Callable[[Link], None],
+        on_disconnect: Callable[[], None],
+        last_unconfirmed: Callable[[], float],
+    ) -> None:
         super().__init__(runtime)
         self.on_frame: OnFrame = on_frame
         self.connections: int = 0
         self._finder = finder
+        self._on_connect = on_connect
+        self._on_disconnect = on_disconnect
+        self._last_unconfirmed = last_unconfirmed
+        # The timer ends the link if no state arrives in time, and later if the node leaves.
+        self._timer: ScheduledCall | None = None
         self._contact: Contact = ("", 0)
         self._state = ContactState.SEARCHING
         self._announced: Connected | None = None  # the event that was published for the current connection
@@ -136,6 +148,10 @@ class ContactConnection(ClientConnection):
         """Change the state. CLOSED is final, although the last connection or a dial may still cause events."""
         if self._state is not ContactState.CLOSED:
             self._state = state
+
+    def _cancel_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.close()
 
     def _buffer_or_reroute(self, message: BufferedMessage) -> None:
         if self._state is ContactState.CLOSED:
@@ -220,7 +236,8 @@ class ContactConnection(ClientConnection):
                     self._enter(ContactState.SEARCHING)
                 dialled = await self._finder.connect(reconnect_timeout, is_first=False)
         except ReconnectTimeoutError as error:  # also log it: the block may run in a thread that nobody waits for
-            self._end_reason = self._runtime.failure = f"{error}: make a new client"
+            self._end_reason = f"{error}: make a new client"
+            self._runtime.on_failure(self._end_reason)
             log.error("the client ends: %s", self._end_reason)
             raise
         finally:  # also when cancelled or failed
@@ -246,8 +263,8 @@ class ContactConnection(ClientConnection):
         finally:
             last_state = self._state
             self._enter(ContactState.PAUSING if anyio.current_time() < self._relays_until else ContactState.SEARCHING)
-            self._timer.close()
-            self.on_disconnect()
+            self._cancel_timer()
+            self._on_disconnect()
             if last_state is ContactState.LEAVING:
                 self._changes_until = max(anyio.current_time(), self._relays_until) + LAST_SEARCH
                 # The node may still be listed as a member, under another address than the dialled one.
@@ -258,7 +275,7 @@ class ContactConnection(ClientConnection):
             self._end_link(f"{ended} before a reply came")
             self._wake_senders()
         if self._announced is not None:
-            self._finder.lost_at = anyio.current_time()
+            self._finder.on_contact_lost()
             self._runtime.events.publish(Disconnected, link.peer_name, *contact, reason)
             self._announced = None
         if not is_closed:
@@ -278,11 +295,11 @@ class ContactConnection(ClientConnection):
         self._enter(ContactState.CONNECTED)
         self._announced = Connected(link.peer_name, *self._contact)
         self._finder.mark_working(self._contact)
-        self._timer.close()
+        self._cancel_timer()
         log.info("connected to %s at %s", link.peer_name, format_address(*self._contact))
         self._drops_messages = False
         self._held_back = 0
-        self.on_connect(link)
+        self._on_connect(link)
         self._flush(link)
         self._wake_senders()
         self._runtime.events.publish(Connected, link.peer_name, *self._contact)
@@ -299,14 +316,14 @@ class ContactConnection(ClientConnection):
 
     def _redirect_later(self) -> None:
         self._enter(ContactState.LEAVING)
-        self._relays_until = self.last_unconfirmed() + REDIRECT
+        self._relays_until = self._last_unconfirmed() + REDIRECT
         self._replies_until = self._runtime.actors.clock() + LAST_REPLIES_TIMEOUT
         self._close_when_idle()
 
     def on_relay_done(self) -> None:
         if self._state is ContactState.LEAVING:
             self._relays_until = -math.inf
-            self._timer.close()
+            self._cancel_timer()
             self._close_when_idle()
 
     def _close_when_idle(self) -> None:

@@ -145,6 +145,10 @@ class ContactFinder:
         """Move a contact point to the end of the dial order, after a failed dial or the end of its connection."""
         self._failed = [each for each in self._failed if each != contact and each in self.points] + [contact]
 
+    def on_contact_lost(self) -> None:
+        """Record that the connection to a working contact has ended, so that ``reconnect_timeout`` starts now."""
+        self.lost_at = anyio.current_time()
+
     def _rank(self, contact: Contact) -> bytes:
         return hashlib.sha256(f"{self._runtime.identity.uid}:{contact}".encode()).digest()
 

@@ -20,8 +20,8 @@ the link, leads from each state to REDIRECTED. A `DirectConnection` never reconn
 3. The client never writes a tell twice. If the connection has ended before the node confirmed its bytes, it logs a warning.
 4. Within ``close_timeout``.
 
-The buffer is written in order on entering CONNECTED, and passed to the `ContactConnection` on entering REDIRECTED. A tell that
-exceeds `LinkSettings.queue` is dropped with a warning. So are all buffered tells if a cancel scope ends the block.
+The buffer is written in order on entering CONNECTED, and passed to the `ContactConnection` on entering REDIRECTED. A tell
+that exceeds `LinkSettings.queue` is dropped with a warning. So are all buffered tells if a cancel scope ends the block.
 `send` buffers nothing: in DIALING and LEAVING, it waits for the next state.
 """
 
@@ -64,7 +64,7 @@ class DirectConnection(ClientConnection):
 
     Parameters:
         runtime: shared by all parts of the client.
-        contact: takes over the messages that this connection cannot send.
+        contact: takes over the messages that this connection cannot send. Its ``on_frame`` also gets the received frames.
         member: the node.
         on_redirect: called before messages are passed to the contact.
         on_end: called when the connection has ended, or could not be made.
@@ -168,12 +168,12 @@ class DirectConnection(ClientConnection):
                     self.link.abandon(self._end_reason)
                 else:
                     self._state = DirectState.CONNECTED
-                self._runtime.direct.add(self.member.address)
+                self._runtime.on_direct_connected(self.member.address)
                 self._flush(self.link)
                 self._route_known.set()
                 reason = await self.link.run(partial(self._contact.on_frame, self, self.link))
         finally:
-            self._runtime.direct.discard(self.member.address)
+            self._runtime.on_direct_ended(self.member.address)
             self._on_end(self)
             self._end_link(f"the connection to {self.member.node_id} ended before a reply came: {reason}")
             self._redirect()

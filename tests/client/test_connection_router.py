@@ -26,7 +26,6 @@ class Router:
             actors=SimpleNamespace(clock=trio.current_time),
             env=SimpleNamespace(rng=random.Random(0)),
             is_open=True,
-            num_shards={},
             settings=Settings(),
             start_soon=lambda run, name: None,
         )

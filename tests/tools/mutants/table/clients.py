@@ -7,7 +7,7 @@ MUTANTS = [
         "K1-contact",
         "tells through the next contact overtake those that the leaving one passes on",
         "client/test_streams_in_deploys.py::test_tells_keep_their_order_when_the_contact_leaves",
-        ("ContactConnection._redirect_later", "self.last_unconfirmed() + REDIRECT", "-math.inf"),
+        ("ContactConnection._redirect_later", "self._last_unconfirmed() + REDIRECT", "-math.inf"),
     ),
     mutant(
         "K1-returned",
