@@ -90,9 +90,16 @@ class ConnectionPin(msgspec.Struct, eq=False):
         All messages sent on ``self.connection`` must count as delivered: because of a reply, or after `SETTLED` seconds.
         """
         connection = self.connection
-        if now - self.sent_at < SETTLED or now - connection.flushed_at < SETTLED or connection.buffered:
+        if now - self.sent_at < SETTLED:
             return False
-        return self.sent_at == -math.inf or connection.link is None or not connection.link.pending_bytes
+
+        # A buffered message leaves the client later than `sent_at` says, so its seconds start when it is written.
+        if now - connection.flushed_at < SETTLED or connection.buffered:
+            return False
+
+        # Without a reply, the last message may still be in the queue of a slow link, however old it is.
+        is_confirmed = self.sent_at == -math.inf
+        return is_confirmed or connection.link is None or not connection.link.pending_bytes
 
 
 class ConnectionRouter:
@@ -191,13 +198,20 @@ class ConnectionRouter:
 
         ``ask`` is None for a tell.
         """
+        # No other node is known to have a shard of this type. So there is only one way, and it needs no pin.
         if shard_type not in self.spread:
             return self.contact
+
         homes = self._shard_homes[shard_type]
         shard = shard_of(entity_id, len(homes))
-        if ask is not None and ask.returned_at is not None and self._runtime.actors.clock() - ask.returned_at >= SETTLED:
-            # The messages before this stream have arrived by now. Later ones may keep the pin on the leaving node for long.
-            return self._to_member(homes[shard])
+
+        # A leaving node has returned the call of a generator. After `SETTLED` seconds, the messages before that call have
+        # arrived. The call then ignores the pin, because later messages may keep the pin on the leaving node for long.
+        if ask is not None and ask.returned_at is not None:
+            waited = self._runtime.actors.clock() - ask.returned_at
+            if waited >= SETTLED:
+                return self._to_member(homes[shard])
+
         return self._pinned((shard_type, shard), homes[shard], ask)
 
     def to_contact(self, ask: ClientAsk | None) -> ClientConnection:
@@ -238,21 +252,29 @@ class ConnectionRouter:
         now = self._runtime.actors.clock()
         pin = self._pins.get(key)
         if pin is None:
+            # Until its type was spread, the messages of a shard went to the contact without a pin. The contact may still
+            # hold some, so the new pin starts there, as if its last message had been sent at that time.
             since = self.spread.get(key[0], -math.inf)
-            connection = (
-                self.contact if since > -math.inf else self._to_member(member)
-            )  # the contact may hold earlier messages
-            pin = self._pins[key] = ConnectionPin(connection, since, since)
+            connection = self.contact if since > -math.inf else self._to_member(member)
+            pin = ConnectionPin(connection, since, since)
+            self._pins[key] = pin
+
         if pin.may_change(now):
             pin.connection = self._to_member(member)
+
+        # The new message is now the last one. A node may return the call of a generator, and the pin then goes back to the
+        # time of the last other message.
         pin.sent_at = now
         if ask is None or type(ask.slot) is not StreamAsk:
             pin.unreturnable_at = now
+
+        # Only the reply to the last message frees the pin early. A tell has no reply, so after a tell the pin has to wait.
         pin.last_ask = 0
         if ask is not None:
             pin.last_ask = ask.number
             ask.on_reply = pin.on_reply
             ask.on_return = pin.on_return
+
         return pin.connection
 
     def _to_member(self, member: Member | None) -> ClientConnection:
@@ -260,18 +282,26 @@ class ConnectionRouter:
 
         Returns the connection to the contact if ``member`` is None, accepts no clients, or could not be reached recently.
         """
+        # The contact needs no second connection. It also forwards messages whose node is unknown or cannot be dialled.
         if member is None or member.uid == self._contact_uid or member.uid not in self._members:
             return self.contact
+
         connection = self._connections.get(member.uid)
         failures, dial_at = self._lost.get(member.uid, (0, -math.inf))
         if connection is None:
-            if self._closing or not self._runtime.is_open or self._runtime.actors.clock() < dial_at:
+            # A client that ends opens no more connections. After a lost connection or a failed dial, it pauses (`REDIAL`).
+            is_ending = self._closing or not self._runtime.is_open
+            if is_ending or self._runtime.actors.clock() < dial_at:
                 return self.contact
+
+            # `start_soon` raises if no event loop runs. So it comes first, and no connection is recorded without its task.
             connection = DirectConnection(self._runtime, self.contact, member, self._unpin, self._on_end)
             self._runtime.start_soon(connection.run, f"connection to {member.node_id}")
-            self._connections[member.uid] = connection  # not before `start_soon`, which raises if no event loop runs
+            self._connections[member.uid] = connection
+
+        # Messages wait for a first dial. If the last dial has failed, this one will probably fail too, so they do not wait.
         if failures and connection.link is None:
-            return self.contact  # the last dial has failed, so messages do not wait for this one
+            return self.contact
         return connection
 
     def _on_end(self, connection: DirectConnection) -> None:

@@ -105,23 +105,31 @@ class ClientConnection(ABC):
             LinkClosedError: the client leaves its block.
             MessageTooLargeError: the message exceeds the limit of the node.
         """
+        # The message goes straight to the link, unless it would overtake a backlog.
         link = self._active_link
         if link is not None and link is not self._full_link:
             try:
                 link.write(kind, body)
             except LinkClosedError:
-                pass  # it has just ended
+                # The link has ended, but its task has not noticed that yet. The code below treats it as missing.
+                pass
             except LinkFullError:
+                # Each ask has a caller that waits, so asks may wait for room. Nothing would limit the number of tells.
                 if not ask:
                     raise
                 self._start_backlog(link)
             else:
                 return
+
+        # The size is checked now, while the sender can still get the error.
         self._buffer.check(body)
         message = buffered_message(kind, body)
+
         if link is None or not self.has_backlog:
+            # There is no usable link. The state of the subclass decides whether the message waits or takes another way.
             self._buffer_or_reroute(message)
         elif self._buffer.fits(message):
+            # The message joins the backlog, which `_write_backlog` writes in order.
             self._buffer.add(message)
         else:
             raise LinkFullError(f"the connection to {link.peer_name} is full (see LinkSettings.queue)")
