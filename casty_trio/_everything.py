@@ -16,10 +16,9 @@ import casty_trio.workflows
 from casty_trio._base.public_modules import publish_classes
 from casty_trio._client.client import ClusterClient
 from casty_trio._client.sync_client import SyncClient
-from casty_trio._durable.entities.context import EntityContext
 from casty_trio._durable.entities.entity import Entity
 from casty_trio._node.system import ClusteredActorSystem, create_persistence as create_persistence
-from casty_trio._workflows.context import WorkflowContext, current_workflow
+from casty_trio._workflows.context import current_workflow
 from casty_trio._workflows.jobs.job import Job, job
 from casty_trio._workflows.queue_options import Queue
 from casty_trio._workflows.steps.decorator import step

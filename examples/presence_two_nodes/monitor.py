@@ -10,7 +10,8 @@ import sys
 
 import anyio
 
-from casty_trio import ClusterClient, ServiceInstance
+from casty_trio import ClusterClient
+from casty_trio.actors import ServiceInstance
 from examples.presence_two_nodes.messages import CHAT, SYSTEM, ChatMsg, Leave, Say
 
 OnlineUsers = dict[str, ServiceInstance[ChatMsg]]

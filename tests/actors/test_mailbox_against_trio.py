@@ -14,7 +14,7 @@ from anyio.lowlevel import checkpoint
 from hypothesis import settings, strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
 
-from casty_trio import open_mailbox
+from casty_trio.actors import open_mailbox
 
 ERRORS = (trio.WouldBlock, trio.EndOfChannel, trio.ClosedResourceError, trio.BrokenResourceError)
 STATISTICS = (

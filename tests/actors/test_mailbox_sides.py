@@ -8,7 +8,7 @@ import anyio
 import pytest
 import trio
 
-from casty_trio import open_mailbox
+from casty_trio.actors import open_mailbox
 from casty_trio.errors import SettingsError
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.helpers.event_loops import only_on_asyncio

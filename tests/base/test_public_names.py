@@ -26,8 +26,8 @@ def test_no_name_becomes_public_by_accident(module: ModuleType) -> None:
     assert names == set(module.__all__)
 
 
-def test_top_level_has_at_most_75_names() -> None:
-    assert len(casty_trio.__all__) <= 75
+def test_top_level_has_at_most_60_names() -> None:
+    assert len(casty_trio.__all__) <= 60
 
 
 def test_errors_and_settings_export_all_their_classes() -> None:

@@ -17,7 +17,7 @@ from typing import Any, Final
 
 import trio
 
-from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem, MemberStatus
+from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem
 from casty_trio.cluster import (
     Decision,
     DownAll,
@@ -25,6 +25,7 @@ from casty_trio.cluster import (
     KeepLease,
     KeepMajority,
     KeepOldest,
+    MemberStatus,
     Situation,
     StaticQuorum,
 )

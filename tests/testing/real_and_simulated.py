@@ -8,9 +8,8 @@ import pytest
 import trio
 from anyio.abc import ByteStream, Listener
 
-from casty_trio import Env
 from casty_trio._base.env import RealEnv
-from casty_trio.testing import simulate
+from casty_trio.testing import Env, simulate
 
 HOST = "127.0.0.1"
 

@@ -5,7 +5,8 @@ from typing import NamedTuple, assert_type
 
 import msgspec
 
-from casty_trio import ActorContext, ActorRef, ActorSystem, BroadcastRef, ClusterClient, ShardEnvelope
+from casty_trio import ActorContext, ActorRef, ActorSystem, ClusterClient, ShardEnvelope
+from casty_trio.actors import BroadcastRef
 
 
 @dataclass(frozen=True)

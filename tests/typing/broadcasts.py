@@ -2,7 +2,8 @@
 
 from typing import assert_type
 
-from casty_trio import ActorContext, ActorRef, ActorSystem, Behaviors, BroadcastRef, ClusteredActorSystem
+from casty_trio import ActorContext, ActorRef, ActorSystem, Behaviors, ClusteredActorSystem
+from casty_trio.actors import BroadcastRef
 from tests.typing.messages import Add, Get, Message, counter, get
 
 

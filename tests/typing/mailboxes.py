@@ -4,16 +4,8 @@ from typing import assert_type
 
 import trio
 
-from casty_trio import (
-    ActorContext,
-    ActorRef,
-    ActorSystem,
-    Behaviors,
-    MailboxReceiveChannel,
-    MailboxSendChannel,
-    Terminated,
-    open_mailbox,
-)
+from casty_trio import ActorContext, ActorRef, ActorSystem, Behaviors, MailboxReceiveChannel, Terminated
+from casty_trio.actors import MailboxSendChannel, open_mailbox
 from tests.typing.messages import Add, Message
 
 

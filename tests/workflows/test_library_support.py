@@ -11,10 +11,11 @@ from typing import Any
 import anyio
 import pytest
 
-from casty_trio import NonRetryableError, Workflow, WorkflowContext, WorkflowHandle
+from casty_trio import NonRetryableError, Workflow, WorkflowHandle
 from casty_trio._base.event_loop.loop_thread import await_on_asyncio
 from casty_trio.errors import StepFailedError, WorkflowPausedError
 from casty_trio.testing import ActorFailures, TestSystem
+from casty_trio.workflows import WorkflowContext
 
 Body = Callable[[WorkflowContext], Awaitable[object]]
 

@@ -7,10 +7,12 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import Behaviors, ClusteredActorSystem, ClusterState, MemberStatus
+from casty_trio import Behaviors, ClusteredActorSystem
+from casty_trio.cluster import MemberStatus
 from casty_trio.errors import SettingsError, SystemClosedError, UsageError
 from casty_trio.events import (
     ClusterEvent,
+    ClusterState,
     DeadLetter,
     Event,
     LeaderChanged,

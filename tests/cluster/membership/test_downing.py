@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 import trio
 
-from casty_trio import Behaviors, ClusteredActorSystem, ClusterState
+from casty_trio import Behaviors, ClusteredActorSystem
 from casty_trio.cluster import Decision, DownAll, DowningStrategy, KeepLease, KeepOldest, Situation, StaticQuorum
 from casty_trio.errors import NodeDownedError
-from casty_trio.events import MemberRemoved
+from casty_trio.events import ClusterState, MemberRemoved
 from casty_trio.leases import Lease
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Conditions, Simulation

@@ -7,7 +7,8 @@ from typing import Any
 
 import trio
 
-from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, BroadcastRef, ClusteredActorSystem
+from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem
+from casty_trio.actors import BroadcastRef
 from tests.cluster.membership.simulated_clusters import Cluster
 from tests.helpers.internals import broadcast_ref_of
 

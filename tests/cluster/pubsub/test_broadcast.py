@@ -8,10 +8,11 @@ from typing import Any, cast
 import pytest
 import trio
 
-from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors, BroadcastRef, ClusteredActorSystem, Mailbox
+from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors, ClusteredActorSystem, Mailbox
 from casty_trio._base.env import Env
 from casty_trio._base.errors import BroadcastAskTimeoutError, SelfAskError
 from casty_trio._wire.serialization import refs
+from casty_trio.actors import BroadcastRef
 from casty_trio.errors import (
     ActorFailedError,
     ActorStoppedError,

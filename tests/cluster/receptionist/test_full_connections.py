@@ -8,12 +8,13 @@ import pytest
 import trio
 import trio.testing
 
-from casty_trio import ActorAddress, Behaviors, ClusteredActorSystem, ServiceEntry, ServiceKey
+from casty_trio import ActorAddress, Behaviors, ClusteredActorSystem, ServiceKey
 from casty_trio._base.errors import LinkClosedError, LinkFullError
 from casty_trio._cluster.membership.client_topology import ClientFeed
 from casty_trio._wire.transport import messages
 from casty_trio._wire.transport.frames import FrameKind
 from casty_trio._wire.transport.messages import ServicesFrame
+from casty_trio.actors import ServiceEntry
 from casty_trio.errors import MessageTooLargeError
 from tests.helpers.internals import member_of, services_of
 

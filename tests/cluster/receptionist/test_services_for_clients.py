@@ -20,13 +20,13 @@ from casty_trio import (
     ClusteredActorSystem,
     Listing,
     ServiceKey,
-    TopologySnapshot,
 )
 from casty_trio._base.errors import ProtocolError
 from casty_trio._base.interfaces.services import ServiceEntry
 from casty_trio._client.refs import ClientRef
 from casty_trio._wire.transport import messages as listings
 from casty_trio._wire.transport.messages import ServiceRow, ServicesFrame, frames_of
+from casty_trio.cluster import TopologySnapshot
 from casty_trio.errors import RequestRefusedError, SettingsError, SystemClosedError, UnknownActorError
 from casty_trio.events import ClientEvent
 from casty_trio.settings import LinkSettings

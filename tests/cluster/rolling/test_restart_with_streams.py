@@ -11,8 +11,8 @@ from random import Random
 import pytest
 import trio
 
-from casty_trio import ClusterClient, Env
-from casty_trio.testing import Conditions, Simulation
+from casty_trio import ClusterClient
+from casty_trio.testing import Conditions, Env, Simulation
 from tests.cluster.membership.chaos import child
 from tests.cluster.membership.chaos.processes import Processes, processes
 from tests.cluster.membership.simulated_clusters import NAME, PORT, Cluster, cluster, run

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from casty_trio import ClusteredActorSystem, Member, MemberStatus
+from casty_trio import ClusteredActorSystem
 from casty_trio._actors.behaviors.allocation import AllocationStrategy
 from casty_trio._cluster.sharding.coordinator import ShardCoordinator
-from casty_trio.cluster import LeastShards
+from casty_trio.cluster import LeastShards, Member, MemberStatus
 from casty_trio.settings import ShardingSettings
 from tests.sim.shop import Carts
 

@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from casty_trio import MemberStatus
 from casty_trio._base.errors import ProtocolError
 from casty_trio._cluster.sharding.coordinator import MoveEnded, MoveStarted, ShardCoordinator
 from casty_trio._cluster.sharding.messages import (
@@ -22,7 +21,7 @@ from casty_trio._cluster.sharding.messages import (
     ShardTypeMessage,
 )
 from casty_trio._wire.transport.messages import pack, unpack
-from casty_trio.cluster import LeastShards, ShardHost
+from casty_trio.cluster import LeastShards, MemberStatus, ShardHost
 from tests.cluster.sharding.nodes import make_coordinator, make_member
 
 TERM = (1, 1)

@@ -7,8 +7,9 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import ActorContext, Behavior, Behaviors, MemberStatus, Settings, ShardEnvelope
+from casty_trio import ActorContext, Behavior, Behaviors, Settings, ShardEnvelope
 from casty_trio._cluster.membership.service import ClusterService
+from casty_trio.cluster import MemberStatus
 from casty_trio.errors import NodeDownedError
 from casty_trio.settings import ClusterSettings
 from tests.cluster.membership.simulated_clusters import Cluster

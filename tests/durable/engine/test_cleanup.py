@@ -11,7 +11,7 @@ import anyio
 import pytest
 import trio
 
-from casty_trio import ActorSystem, Behavior, Behaviors, ClusteredActorSystem, Env, PersistedEvent
+from casty_trio import ActorSystem, Behavior, Behaviors, ClusteredActorSystem, PersistedEvent
 from casty_trio._durable.engine import expiry as reply_and_row_cleanup
 from casty_trio._node.monitoring.problem_detection import find_problems
 from casty_trio._stores.records import StateClaim, StateCommit, StoredMessage
@@ -21,7 +21,7 @@ from casty_trio._wire.serialization.stored.state_codec import encode
 from casty_trio.errors import OutcomeUnknownError
 from casty_trio.settings import EntitySettings
 from casty_trio.stores import MemoryStore
-from casty_trio.testing import Simulation, simulate
+from casty_trio.testing import Env, Simulation, simulate
 from tests.durable.engine.accounts import FaultyStore
 from tests.durable.engine.notes import Do, Notes, ask, with_events, with_state
 from tests.helpers.long_cases import long_after

@@ -10,7 +10,7 @@ from typing import Any, Literal
 import anyio
 import pytest
 
-from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors, ClusterClient, Env, ShardEnvelope
+from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors, ClusterClient, ShardEnvelope
 from casty_trio._actors.asks.idempotency_keys import KEY_LIFETIME
 from casty_trio.errors import (
     ActorFailedError,
@@ -23,7 +23,7 @@ from casty_trio.errors import (
 )
 from casty_trio.events import DeadLetter
 from casty_trio.stores import MemoryStore
-from casty_trio.testing import Simulation, simulate
+from casty_trio.testing import Env, Simulation, simulate
 from tests.durable.engine.accounts import Balance, Command, Deposit, FaultyStore, account, account_entity, deposit
 from tests.durable.engine.bank import NAMES, PORT, Bank
 from tests.helpers.internals import entity_home

@@ -21,7 +21,6 @@ from casty_trio import (
     Behaviors,
     ClusterClient,
     ClusteredActorSystem,
-    Env,
     OneForOneStrategy,
 )
 from casty_trio._node.monitoring.stored_values import plain_value
@@ -32,7 +31,7 @@ from casty_trio.errors import PoisonMessageError
 from casty_trio.events import DeadLetter
 from casty_trio.settings import ActorSettings
 from casty_trio.stores import MemoryStore, PostgresStore, SqliteStore, StateStore
-from casty_trio.testing import Simulation, simulate
+from casty_trio.testing import Env, Simulation, simulate
 from tests.actors.supervised_actors import collect_events
 from tests.helpers.long_cases import long_after
 from tests.helpers.store_reports import store_report

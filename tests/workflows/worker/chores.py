@@ -9,9 +9,10 @@ from typing import Any, NamedTuple
 
 import anyio
 
-from casty_trio import ClusterClient, ClusteredActorSystem, Entity, Queue, Workflow, WorkflowContext, WorkflowHandle, step
+from casty_trio import ClusterClient, ClusteredActorSystem, Entity, Queue, Workflow, WorkflowHandle, step
 from casty_trio.stores import MemoryStore
 from casty_trio.testing import Simulation
+from casty_trio.workflows import WorkflowContext
 from tests.cluster.membership.simulated_clusters import NAME, Cluster, cluster
 
 

@@ -11,11 +11,12 @@ import anyio
 import anyio.to_thread
 import pytest
 
-from casty_trio import Backoff, ClusteredActorSystem, Every, Queue, Workflow, WorkflowContext, step
+from casty_trio import Backoff, ClusteredActorSystem, Every, Queue, Workflow, step
 from casty_trio._workflows.steps import limits
 from casty_trio._workflows.worker.exchange import stopping
 from casty_trio.settings import WorkflowSettings
 from casty_trio.testing import TestSystem
+from casty_trio.workflows import WorkflowContext
 from tests.workflows.worker.chores import eventually
 
 pytestmark = pytest.mark.anyio

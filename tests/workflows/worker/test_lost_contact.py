@@ -8,11 +8,12 @@ from typing import Any
 import anyio
 import pytest
 
-from casty_trio import ClusterClient, ClusteredActorSystem, Queue, WorkflowContext, job
+from casty_trio import ClusterClient, ClusteredActorSystem, Queue, job
 from casty_trio._stores.runs.records import ExchangeResult
 from casty_trio._stores.sqlite.runs import SqliteRuns
 from casty_trio.errors import WorkflowPausedError
 from casty_trio.testing import Simulation
+from casty_trio.workflows import WorkflowContext
 from tests.cluster.membership.simulated_clusters import NAME, run
 from tests.workflows.worker.chores import Chores, add_node, crash_and_restart, eventually, workers
 

@@ -7,17 +7,11 @@ from itertools import pairwise
 import anyio
 import pytest
 
-from casty_trio import (
-    Backoff,
-    Every,
-    Queue,
-    Workflow,
-    WorkflowContext,
-    step,
-)
+from casty_trio import Backoff, Every, Queue, Workflow, step
 from casty_trio.errors import WorkflowPausedError
 from casty_trio.settings import WorkflowSettings
 from casty_trio.testing import Simulation
+from casty_trio.workflows import WorkflowContext
 from tests.cluster.membership.simulated_clusters import run
 from tests.workflows.worker.chores import Chores, add_node, eventually, restart, workers
 

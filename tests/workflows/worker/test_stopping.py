@@ -8,13 +8,10 @@ import anyio
 import pytest
 from trio.testing import MockClock
 
-from casty_trio import (
-    ClusterClient,
-    ClusteredActorSystem,
-    WorkflowContext,
-)
+from casty_trio import ClusterClient, ClusteredActorSystem
 from casty_trio.settings import WorkflowSettings
 from casty_trio.testing import Simulation, TestSystem
+from casty_trio.workflows import WorkflowContext
 from tests.cluster.membership.simulated_clusters import run
 from tests.helpers.event_loops import long_on_asyncio
 from tests.workflows.worker.chores import Chores, Tally, add_node, crash_and_restart, restart, workers

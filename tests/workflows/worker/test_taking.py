@@ -8,14 +8,11 @@ import anyio
 import pytest
 from trio.testing import MockClock
 
-from casty_trio import (
-    Queue,
-    Workflow,
-    WorkflowContext,
-)
+from casty_trio import Queue, Workflow
 from casty_trio.errors import WorkflowPausedError
 from casty_trio.settings import WorkflowSettings
 from casty_trio.testing import Simulation, TestSystem
+from casty_trio.workflows import WorkflowContext
 from tests.cluster.membership.simulated_clusters import run
 from tests.helpers.event_loops import long_on_asyncio
 from tests.workflows.worker.chores import Chores, eventually, workers
