@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 import anyio
 
-from casty_trio._actors.asks.reply_slot import ReplySlot
 from casty_trio._actors.mailbox.items import WatchedActorEnded
 from casty_trio._actors.refs import LastingRef, WatchableRef, Watcher
+from casty_trio._actors.reply_slot import ReplySlot
 
 if TYPE_CHECKING:
     from casty_trio._actors.mailbox.channel import MailboxChannel

@@ -26,10 +26,11 @@ from casty_trio import (
     SupervisionStrategy,
     Terminated,
 )
+from casty_trio.actors import Env
 from casty_trio.errors import AskError, MailboxFullError, StashFullError, SystemClosedError
 from casty_trio.events import ActorStarted, DeadLetter
 from casty_trio.settings import ActorSettings
-from casty_trio.testing import Env, Simulation, wait_all_tasks_blocked
+from casty_trio.testing import Simulation, wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Ref, assert_no_message_lost, assert_nothing_is_left
 from tests.actors.supervised_actors import Boom
 from tests.helpers.event_loops import running_tasks

@@ -12,8 +12,9 @@ import pytest
 import trio
 
 from casty_trio import ActorRef, Behaviors, ClusteredActorSystem, ShardEnvelope
+from casty_trio.actors import Env
 from casty_trio.errors import AskError
-from casty_trio.testing import Env, Simulation, simulate
+from casty_trio.testing import Simulation, simulate
 from tests.docs.blocks import blocks
 from tests.helpers.internals import entity_home
 from tests.helpers.long_cases import long_after

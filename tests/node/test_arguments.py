@@ -254,7 +254,7 @@ def systems() -> Iterator[Row]:
     """Parameters of systems and nodes."""
     for make in (ActorSystem, node, client):
         yield "settings", keyword(make, "settings"), "Settings or one of its sections", [*of_class("")[1], Mailbox()]
-        yield "env", keyword(make, "env"), *of_class("casty_trio.testing.Env")
+        yield "env", keyword(make, "env"), *of_class("casty_trio.actors.Env")
     for make in (node, client):
         yield "converter", keyword(make, "converter"), *of_class("cattrs.converters.Converter")
         yield "messages", keyword(make, "messages"), "an iterable of message types", [1, str, "x", b"x"]

@@ -9,7 +9,8 @@ import trio
 from anyio.abc import ByteStream, Listener
 
 from casty_trio._base.env import RealEnv
-from casty_trio.testing import Env, simulate
+from casty_trio.actors import Env
+from casty_trio.testing import simulate
 
 HOST = "127.0.0.1"
 

@@ -12,7 +12,7 @@ import trio
 from anyio.abc import ByteStream, SocketAttribute
 from trio.testing import check_half_closeable_stream, wait_all_tasks_blocked
 
-from casty_trio.testing import Env
+from casty_trio.actors import Env
 from tests.testing.real_and_simulated import HOST, Runner, accept_one, on_both_networks, open_pair, pair, receive_all
 
 

@@ -1,4 +1,4 @@
 """Requests with a reply: reply slots, timeouts, retries and the detection of deadlocks.
 
-Start with `reply_slot`, then `ask`.
+Start with `ask`. Its base class is in `_actors.reply_slot`, because all refs need it.
 """

@@ -26,7 +26,7 @@ from zoneinfo import ZoneInfo
 import attrs
 import msgspec
 
-from casty_trio._actors.asks.reply_slot import AskId, ReplySlot
+from casty_trio._actors.reply_slot import AskId, ReplySlot
 from casty_trio._base.refs.entity import ShardEnvelope
 from casty_trio._base.refs.keyed_message import AskKey, KeyedMessage
 from casty_trio._base.refs.ref import ActorRef

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from casty_trio._actors.asks.reply_slot import ReplySlot
 from casty_trio._actors.base_runtime import BaseRuntime
 from casty_trio._actors.refs import WatchableRef, Watcher, bound_to
+from casty_trio._actors.reply_slot import ReplySlot
 from casty_trio._base.refs.address import ActorAddress
 from casty_trio._base.refs.ref import ActorRef
 

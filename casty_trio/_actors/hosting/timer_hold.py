@@ -22,8 +22,8 @@ from casty_trio._actors.mailbox.timers import Timer
 from casty_trio._actors.supervision.children import BackgroundTask
 
 if TYPE_CHECKING:
-    from casty_trio._actors.asks.reply_slot import ReplySlot
     from casty_trio._actors.cell import ActorCell
+    from casty_trio._actors.reply_slot import ReplySlot
 
 MAX_HOLD: Final = 10.0
 """Seconds after which timer work counts as other work. It may wait for another timer, and would then never end."""

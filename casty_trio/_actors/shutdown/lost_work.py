@@ -6,10 +6,10 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import Any
 
-from casty_trio._actors.asks.reply_slot import ReplySlot
 from casty_trio._actors.cell import ActorCell
 from casty_trio._actors.dispatch import is_work
 from casty_trio._actors.hosting.open_work import count_lost_tasks, open_asks, with_descendants
+from casty_trio._actors.reply_slot import ReplySlot
 from casty_trio._base.refs.ref import ActorRef
 
 

@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
-from casty_trio._actors.asks.reply_slot import ReplySlot
 from casty_trio._actors.local_refs import LocalRef
 from casty_trio._actors.refs import AskableRef, registered_actor, subscriber_of
+from casty_trio._actors.reply_slot import ReplySlot
 from casty_trio._actors.subscriptions.actor_entries import ActorEntries
 from casty_trio._actors.subscriptions.buffered_iterators import BufferedListings
 from casty_trio._base.deadlines import ScheduledCall

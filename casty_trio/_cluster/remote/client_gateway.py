@@ -14,9 +14,9 @@ from typing import Any, Final
 from anyio.lowlevel import checkpoint
 
 from casty_trio._actors.asks.ask import budget_of
-from casty_trio._actors.asks.reply_slot import ReplySlot
 from casty_trio._actors.objects.stream_reader import READER_PATH
 from casty_trio._actors.refs import WatchableRef, Watcher
+from casty_trio._actors.reply_slot import ReplySlot
 from casty_trio._actors.runtime import ActorRuntime
 from casty_trio._base.deadlines import ScheduledCall
 from casty_trio._base.errors import LinkClosedError, LinkFullError

@@ -18,9 +18,9 @@ from msgspec.structs import replace
 
 from casty_trio._actors.actor_task import late_reply_reason
 from casty_trio._actors.asks.ask import fail_unsent
-from casty_trio._actors.asks.reply_slot import AskId, Carrier, ReplySlot
 from casty_trio._actors.asks.retries import after_repetition
 from casty_trio._actors.metrics.meters import outcome_of
+from casty_trio._actors.reply_slot import AskId, Carrier, ReplySlot
 from casty_trio._actors.runtime import ActorRuntime
 from casty_trio._base.env import running_thread
 from casty_trio._base.errors import LinkClosedError, LinkFullError, ProtocolError

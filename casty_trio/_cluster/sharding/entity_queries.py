@@ -16,7 +16,7 @@ from typing import Any, Final, Protocol, TypeAlias
 
 import anyio
 
-from casty_trio._actors.asks.reply_slot import ReplySlot
+from casty_trio._actors.reply_slot import ReplySlot
 from casty_trio._actors.service_nursery import ServiceNursery
 from casty_trio._base.failure_guards import catch_failures
 from casty_trio._base.failures import describe_error

@@ -20,11 +20,11 @@ import msgspec
 from msgspec.structs import replace
 
 from casty_trio._actors.actor_task import ActorTask, running_task
-from casty_trio._actors.asks.reply_slot import BufferReason, ReplySlot
 from casty_trio._actors.asks.timeout_explainer import MOVE
 from casty_trio._actors.mailbox.channel import CLEAN_INTERVAL
 from casty_trio._actors.mailbox.message_size import MessageLoad
 from casty_trio._actors.refs import AskedMessage
+from casty_trio._actors.reply_slot import BufferReason, ReplySlot
 from casty_trio._base.errors import LinkClosedError, LinkFullError
 from casty_trio._base.failures import ShardMovedError
 from casty_trio._base.refs.traced_message import bare_message

@@ -7,10 +7,10 @@ from itertools import islice
 from typing import Any
 
 from casty_trio._actors.asks.idempotency_keys import AskKey, KeyedMessage
-from casty_trio._actors.asks.reply_slot import ReplySlot
 from casty_trio._actors.cell import ActorCell
 from casty_trio._actors.mailbox.items import MESSAGES_WAITING, StoredItem
 from casty_trio._actors.refs import AskedMessage
+from casty_trio._actors.reply_slot import ReplySlot
 from casty_trio._base.held_calls import HeldCall, HeldTimer
 from casty_trio._base.interfaces.context import ActorContext
 from casty_trio._base.logs import family_of

@@ -32,7 +32,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
 
 import anyio
 
-from casty_trio._actors.asks.reply_slot import AskId, format_ask_id
+from casty_trio._actors.reply_slot import AskId, format_ask_id
 from casty_trio._base.event_loop import current_time
 from casty_trio._base.failures import describe_error
 from casty_trio._durable.engine.inbox import storable_error

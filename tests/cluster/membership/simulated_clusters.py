@@ -9,8 +9,9 @@ from typing import Any
 import trio
 
 from casty_trio import ClusteredActorSystem
+from casty_trio.actors import Env
 from casty_trio.cluster import MemberStatus
-from casty_trio.testing import Conditions, Env, Simulation, simulate
+from casty_trio.testing import Conditions, Simulation, simulate
 from tests.helpers.internals import runtime_of
 
 NAME = "shop"

@@ -9,12 +9,12 @@ import pytest
 import trio
 
 from casty_trio import ActorContext, Behaviors, ClusterClient, ClusteredActorSystem, OneForOneStrategy, Topic
+from casty_trio.actors import Env
 from casty_trio.cluster import Delivery
 from casty_trio.errors import EncodeError, OverloadedError, ReconnectTimeoutError, SettingsError, UnknownActorError
 from casty_trio.events import DeadLetter, Lagged
 from casty_trio.settings import AccessSettings, ClientSettings
 from casty_trio.stores import MemoryStore
-from casty_trio.testing import Env
 from tests.cluster.membership.simulated_clusters import NAME, PORT, Cluster
 from tests.cluster.pubsub.followed_prices import PRICES, Price, publish, register, take, with_client
 

@@ -12,7 +12,8 @@ import pytest
 import trio
 
 from casty_trio import ClusterClient
-from casty_trio.testing import Conditions, Env, Simulation
+from casty_trio.actors import Env
+from casty_trio.testing import Conditions, Simulation
 from tests.cluster.membership.chaos import child
 from tests.cluster.membership.chaos.processes import Processes, processes
 from tests.cluster.membership.simulated_clusters import NAME, PORT, Cluster, cluster, run

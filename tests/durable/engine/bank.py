@@ -8,8 +8,9 @@ import anyio
 from anyio.abc import TaskGroup
 
 from casty_trio import ActorRef, Behaviors, ClusteredActorSystem, Passivation, Settings, ShardEnvelope
+from casty_trio.actors import Env
 from casty_trio.stores import StateStore
-from casty_trio.testing import Env, Simulation
+from casty_trio.testing import Simulation
 from tests.durable.engine.accounts import Command, account_entity
 from tests.helpers.internals import entity_home
 

@@ -18,10 +18,11 @@ from casty_trio._stores.records import StateClaim, StateCommit, StoredMessage
 from casty_trio._stores.state_store import MAX_ATTEMPTS
 from casty_trio._stores.system_records import PROJECTIONS
 from casty_trio._wire.serialization.stored.state_codec import encode
+from casty_trio.actors import Env
 from casty_trio.errors import OutcomeUnknownError
 from casty_trio.settings import EntitySettings
 from casty_trio.stores import MemoryStore
-from casty_trio.testing import Env, Simulation, simulate
+from casty_trio.testing import Simulation, simulate
 from tests.durable.engine.accounts import FaultyStore
 from tests.durable.engine.notes import Do, Notes, ask, with_events, with_state
 from tests.helpers.long_cases import long_after

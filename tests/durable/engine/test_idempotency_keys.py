@@ -12,6 +12,7 @@ import pytest
 
 from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors, ClusterClient, ShardEnvelope
 from casty_trio._actors.asks.idempotency_keys import KEY_LIFETIME
+from casty_trio.actors import Env
 from casty_trio.errors import (
     ActorFailedError,
     AskTimeoutError,
@@ -23,7 +24,7 @@ from casty_trio.errors import (
 )
 from casty_trio.events import DeadLetter
 from casty_trio.stores import MemoryStore
-from casty_trio.testing import Env, Simulation, simulate
+from casty_trio.testing import Simulation, simulate
 from tests.durable.engine.accounts import Balance, Command, Deposit, FaultyStore, account, account_entity, deposit
 from tests.durable.engine.bank import NAMES, PORT, Bank
 from tests.helpers.internals import entity_home

@@ -27,11 +27,12 @@ from casty_trio._node.monitoring.stored_values import plain_value
 from casty_trio._stores.records import StateClaim
 from casty_trio._stores.sqlite.runs import SqliteRuns
 from casty_trio._stores.state_store import MAX_ATTEMPTS, MessageId
+from casty_trio.actors import Env
 from casty_trio.errors import PoisonMessageError
 from casty_trio.events import DeadLetter
 from casty_trio.settings import ActorSettings
 from casty_trio.stores import MemoryStore, PostgresStore, SqliteStore, StateStore
-from casty_trio.testing import Env, Simulation, simulate
+from casty_trio.testing import Simulation, simulate
 from tests.actors.supervised_actors import collect_events
 from tests.helpers.long_cases import long_after
 from tests.helpers.store_reports import store_report

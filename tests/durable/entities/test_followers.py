@@ -13,9 +13,10 @@ from anyio.abc import TaskGroup
 
 from casty_trio import Behavior, Behaviors, ClusterClient, ClusteredActorSystem, Settings
 from casty_trio._durable.entities.messages import ReadEvents
+from casty_trio.actors import Env
 from casty_trio.errors import RequestRefusedError
 from casty_trio.settings import AccessSettings, ClientSettings
-from casty_trio.testing import Env, Simulation, simulate
+from casty_trio.testing import Simulation, simulate
 from tests.durable.entities.statements import CountingStore, Line, Statement, collect
 from tests.helpers.internals import entity_home
 

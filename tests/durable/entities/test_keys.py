@@ -14,9 +14,10 @@ import pydantic
 import pytest
 
 from casty_trio import ApplicationError, ClusterClient, ClusteredActorSystem, Entity
+from casty_trio.actors import Env
 from casty_trio.errors import ActorFailedError, InvalidCallError, KeyReusedError
 from casty_trio.stores import MemoryStore
-from casty_trio.testing import Env, Simulation, TestSystem, simulate
+from casty_trio.testing import Simulation, TestSystem, simulate
 from tests.helpers.internals import entity_home
 
 pytestmark = pytest.mark.anyio

@@ -10,8 +10,9 @@ import pytest
 import trio
 
 from casty_trio import ClusteredActorSystem, discovery
+from casty_trio.actors import Env
 from casty_trio.discovery import NodeDirectory
-from casty_trio.testing import Env, Simulation, simulate
+from casty_trio.testing import Simulation, simulate
 from tests.helpers.cancelled_nursery import fail_when_cancelled
 from tests.helpers.long_cases import long_after
 

@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from casty_trio._actors.asks.reply_slot import ReplySlot
 from casty_trio._actors.behaviors.behavior import SAME
 from casty_trio._actors.mailbox.items import StoredItem
 from casty_trio._actors.metrics.meters import MethodMeter
+from casty_trio._actors.reply_slot import ReplySlot
 from casty_trio._base.held_calls import HeldCall
 from casty_trio._base.interfaces.context import Behavior
 from casty_trio._stores.records import UNCHANGED, FailedMessage, StoredMessage, StoredReply

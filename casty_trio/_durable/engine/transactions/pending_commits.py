@@ -7,7 +7,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from casty_trio._actors.asks.reply_slot import ReplySlot
+from casty_trio._actors.reply_slot import ReplySlot
 from casty_trio._durable.engine.transactions.outcome import Outcome
 from casty_trio._stores.records import UNCHANGED, StateClaim, StateCommit, StoredState
 

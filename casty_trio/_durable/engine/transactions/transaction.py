@@ -6,8 +6,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, NamedTuple, TypeAlias
 
 from casty_trio._actors.asks.idempotency_keys import AskKey
-from casty_trio._actors.asks.reply_slot import AskId, ReplySlot
 from casty_trio._actors.mailbox.items import MESSAGES_WAITING, MessagesWaiting, StoredItem
+from casty_trio._actors.reply_slot import AskId, ReplySlot
 from casty_trio._base.held_calls import HeldCall, HeldCommand, HeldMessage, HeldTimer, drop_calls, held_reply
 from casty_trio._durable.engine.due_times import StoreDelay
 from casty_trio._durable.engine.transactions.outcome import Outcome

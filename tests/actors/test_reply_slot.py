@@ -1,0 +1,44 @@
+"""A reply slot owns its fields; see the table in ``casty_trio/_actors/reply_slot.py``."""
+
+import ast
+import inspect
+import re
+from pathlib import Path
+
+import pytest
+
+import casty_trio
+from casty_trio._actors import reply_slot
+from casty_trio._actors.reply_slot import ReplySlot
+
+PACKAGE = Path(casty_trio.__file__).parent
+FIELDS = sorted(set(inspect.get_annotations(ReplySlot)) - {"sees_reply"})
+
+GENERAL_NAMES = {"closed", "deadline", "key", "repeated", "sent"}
+"""Other classes have fields with these names, too. For them, only an object whose name ends with ``slot`` counts."""
+
+
+def test_only_the_inlined_assignments_change_a_field_from_outside() -> None:
+    found = set[tuple[str, str]]()
+    for path in PACKAGE.rglob("*.py"):
+        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
+            if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store) and node.attr in FIELDS:
+                owner = ast.unparse(node.value)
+                if owner.endswith("slot") or (owner != "self" and node.attr not in GENERAL_NAMES):
+                    found.add((path.relative_to(PACKAGE).as_posix(), node.attr))
+
+    assert found == {
+        ("_actors/runtime.py", "may_call"),
+        ("_actors/local_refs.py", "callee"),
+        ("_actors/local_refs.py", "called_with"),
+        ("_actors/dispatch.py", "held_by"),
+    }
+
+
+def test_each_field_but_the_deadline_has_a_default() -> None:
+    assert [field for field in FIELDS if not hasattr(ReplySlot, field)] == ["deadline"]
+
+
+@pytest.mark.parametrize("field", FIELDS)
+def test_table_lists_the_field(field: str) -> None:
+    assert re.search(rf"^\|[^|]*``{field}``", reply_slot.__doc__ or "", re.MULTILINE)
