@@ -1,99 +1,48 @@
-"""A loyalty programme: one actor per customer on a node, and a client that talks to them over TCP.
+"""A loyalty programme: one actor for each customer, in a cluster of two nodes, and a client that calls them.
 
-The points are in a file, so the customers still have them after a restart.
-
-Node and client run in one process, so that their output is in order. `loyalty_two_processes/` has a process for each.
+The nodes and the client share a process here, but they communicate over TCP, as they would on three machines.
+The points are in memory. `loyalty_two_processes/` stores them, so that they survive a restart.
 """
 
-from __future__ import annotations
-
-import io
 import os
-import sys
-import tempfile
-from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
-from pathlib import Path
 
 import anyio
 
-from casty_trio import (
-    ActorContext,
-    ActorRef,
-    Behavior,
-    Behaviors,
-    ClusterClient,
-    ClusteredActorSystem,
-    ShardEnvelope,
-)
+from casty_trio import Actor, Behaviors, ClusterClient, ClusteredActorSystem
 
 
-@dataclass(frozen=True)
-class AddPoints:
-    amount: int
+class Customer(Actor):
+    def __init__(self) -> None:
+        self._points = 0
+
+    async def earn(self, points: int) -> None:
+        self._points += points  # an actor runs one call at a time, so this needs no lock
+
+    async def points(self) -> int:
+        return self._points
 
 
-@dataclass(frozen=True)
-class GetPoints:
-    reply_to: ActorRef[int]
+async def main() -> None:
+    async with (
+        ClusteredActorSystem("loyalty") as first,
+        ClusteredActorSystem("loyalty", seed_nodes=[first.address]) as second,
+    ):
+        # Each customer starts at its first call, on one of the two nodes.
+        for node in (first, second):
+            node.spawn(Behaviors.sharded(Customer))
+        await second.wait_for(2)
 
+        async with ClusterClient([first.address], "loyalty") as client:
+            # A proxy has the methods of its class, so mypy and pyright check these calls.
+            await client.proxy(Customer, "user-1").earn(100)
+            await client.proxy(Customer, "user-1").earn(50)
+            await client.proxy(Customer, "user-2").earn(200)
 
-LoyaltyMsg = AddPoints | GetPoints
-Customers = ActorRef[ShardEnvelope[LoyaltyMsg]]
-
-
-def loyalty_entity(entity_id: str) -> Behavior[LoyaltyMsg]:
-    """One customer. The state is the number of points."""
-
-    def on_command(ctx: ActorContext[LoyaltyMsg], points: int, msg: LoyaltyMsg) -> int | Behavior[LoyaltyMsg]:
-        match msg:
-            case AddPoints(amount):
-                print(f"  [{entity_id}] +{amount} points (total: {points + amount})")
-                return points + amount
-            case GetPoints(reply_to):
-                reply_to.tell(points)
-                return Behaviors.same()
-
-    return Behaviors.durable_state(initial_state=0, on_command=on_command)
-
-
-async def points_of(client: ClusterClient, loyalty: Customers, user: str) -> int:
-    """Ask for the points of a customer. The reply includes all points that this client has sent before."""
-    return await client.ask(loyalty, lambda r: ShardEnvelope(user, GetPoints(reply_to=r)), timeout=5.0)
-
-
-async def send_points(client: ClusterClient, loyalty: Customers) -> None:
-    print("── Cluster running ──\n\n── Sending points ──")
-    for user, amounts in {"user-1": (100, 50), "user-2": (200,)}.items():
-        for amount in amounts:
-            loyalty.tell(ShardEnvelope(user, AddPoints(amount)))
-        await points_of(client, loyalty, user)  # otherwise, user-2 might print first
-    print()
-
-
-async def show_points(client: ClusterClient, loyalty: Customers) -> None:
-    print("── Querying points, after a restart ──")
-    for user in ("user-1", "user-2"):
-        print(f"  {user}: {await points_of(client, loyalty, user)} points")
-
-
-async def run_node(store: Path, use: Callable[[ClusterClient, Customers], Awaitable[None]]) -> None:
-    """Run a node while ``use`` runs with a client."""
-    async with ClusteredActorSystem("loyalty-cluster", store=store) as cluster:
-        cluster.spawn(Behaviors.sharded(loyalty_entity), "loyalty")
-        async with ClusterClient(system_name="loyalty-cluster", store=store) as client:
-            await use(client, client.entity_ref("loyalty"))
-
-
-async def main(folder: Path) -> None:
-    store = folder / "loyalty.db"
-    await run_node(store, send_points)
-    await run_node(store, show_points)  # after a restart
+            for user in ("user-1", "user-2"):
+                points = await client.proxy(Customer, user).points()
+                print(f"{user}: {points} points")
 
 
 if __name__ == "__main__":
-    if isinstance(sys.stdout, io.TextIOWrapper):
-        sys.stdout.reconfigure(encoding="utf-8")  # on Windows, the encoding of a pipe lacks the lines of the headings
     loop = os.environ.get("CASTY_LOOP", "trio")  # or "asyncio"
-    with tempfile.TemporaryDirectory() as place:
-        anyio.run(main, Path(place), backend=loop)
+    anyio.run(main, backend=loop)

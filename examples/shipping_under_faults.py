@@ -1,6 +1,6 @@
 """Customers order from a warehouse, while simulated machines crash, pause and lose their connections.
 
-The warehouse has a durable entity for each customer, which counts the shipped orders. Customers repeat an order until it is
+The warehouse has an entity for each customer, which counts the shipped orders. Customers repeat an order until it is
 confirmed. Five simulations with random faults check that every order is shipped once. Further ones find the bug of a
 careless warehouse, which ships repeated orders again.
 """
@@ -15,7 +15,7 @@ from itertools import count
 
 import trio
 
-from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem
+from casty_trio import ClusteredActorSystem, Entity
 from casty_trio.errors import AskError, NodeDownedError
 from casty_trio.stores import MemoryStore
 from casty_trio.testing import SimulatedEnv, Simulation, simulate
@@ -24,24 +24,17 @@ PORT = 25_520
 NODES = ("node-1", "node-2", "node-3")
 
 
-@dataclass(frozen=True)
-class Order:
-    """An order of a customer; the first one has the number 1. The reply is the number of shipped orders."""
-
-    number: int
-    reply_to: ActorRef[int]
-
-
-def warehouse(customer: str, *, careful: bool) -> Behavior[Order]:
+class Shipments(Entity[int], num_shards=10):
     """Ships the orders of one customer. The state is their number."""
 
-    def on_command(ctx: ActorContext[Order], shipped: int, order: Order) -> int:
-        if order.number > shipped or not careful:
-            shipped += 1
-        order.reply_to.tell(shipped)
-        return shipped
+    def __init__(self, *, careful: bool) -> None:
+        self._careful = careful
 
-    return Behaviors.durable_state(initial_state=0, on_command=on_command)
+    async def ship(self, number: int) -> int:
+        """Ship an order, and return the number of shipped orders. The first order has the number 1."""
+        if number > self.state or not self._careful:
+            self.state += 1
+        return self.state
 
 
 @dataclass(frozen=True)
@@ -54,12 +47,12 @@ class Confirmation:
 
 async def order_items(system: ClusteredActorSystem, customer: str, confirmations: list[Confirmation]) -> None:
     """Order one item after the other, and repeat each order until it is confirmed."""
-    orders: ActorRef[Order] = system.entity_ref("warehouse", customer)
+    shipments = system.entity(Shipments, customer, call_timeout=1.0)
     for number in count(1):
         shipped = 0
         while not shipped:
             try:
-                shipped = await system.ask(orders, Order, number, timeout=1.0)
+                shipped = await shipments.ship(number)
             except AskError:
                 await trio.sleep(0.5)
         confirmations.append(Confirmation(number, shipped))
@@ -90,7 +83,7 @@ async def scenario(sim: Simulation, *, careful: bool) -> list[Confirmation]:
     async def node(env: SimulatedEnv, name: str) -> None:
         with suppress(NodeDownedError):  # the others may remove a node that they cannot reach
             async with ClusteredActorSystem("shop", name, PORT, name, env=env, store=store, insecure=True) as system:
-                system.spawn(Behaviors.sharded(partial(warehouse, careful=careful), num_shards=10), "warehouse")
+                system.serve(Shipments, careful=careful)
                 await order_items(system, f"customer {system.address.uid}", confirmations)
 
     async def keep_running(name: str) -> None:

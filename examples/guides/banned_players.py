@@ -10,7 +10,8 @@ from pathlib import Path
 
 import anyio
 
-from casty_trio import ClusterClient, ClusteredActorSystem, message
+from casty_trio import Actor, ClusterClient, ClusteredActorSystem, message
+from casty_trio.cluster import SharedSet
 
 
 @message("game.Ban")  # the same name in the nodes and in the tool
@@ -18,6 +19,18 @@ from casty_trio import ClusterClient, ClusteredActorSystem, message
 class Ban:
     player: str
     reason: str
+
+
+class Lobby(Actor):
+    """Admits the players who are not banned. It reads the node's own copy of the set, so it never waits for the network."""
+
+    def __init__(self, banned: SharedSet[Ban]) -> None:
+        self._banned = banned
+
+    async def enter(self, player: str) -> str:
+        if any(each.player == player for each in self._banned.value):
+            return f"{self.ctx.cluster.node_id} refuses {player}"
+        return f"{self.ctx.cluster.node_id} admits {player}"
 
 
 async def ban(database: Path) -> None:
@@ -37,11 +50,16 @@ async def play(database: Path, *, first_time: bool) -> None:
         await systems[0].wait_for(3)
         if first_time:
             await ban(database)
-        async with systems[2].data.set("banned", Ban).changes() as changes:
-            async for banned in changes:
-                if banned:
-                    print("node-3 refuses", *(each.player for each in banned))
-                    return
+
+        banned = systems[2].data.set("banned", Ban)
+        async with banned.changes() as changes:
+            async for bans in changes:
+                if bans:  # the ban has reached this node
+                    break
+
+        lobby = await systems[2].start(Lobby, banned)
+        for player in ("ann", "eve"):
+            print(await lobby.enter(player))
 
 
 async def main() -> None:

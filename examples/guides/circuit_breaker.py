@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 
 import anyio
 
-from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors
+from casty_trio import Actor, ActorSystem
 
 
 @dataclass(frozen=True)
@@ -30,48 +30,36 @@ class Breaker:
         return replace(self, failures=failures, opened_at=now if failures >= self.limit else None)
 
 
-@dataclass(frozen=True)
-class Call:
-    healthy: bool  # whether the call succeeds
-    reply_to: ActorRef[str]
+class Gateway(Actor):
+    def __init__(self, breaker: Breaker) -> None:
+        self._breaker = breaker
 
-
-@dataclass(frozen=True)
-class GetState:
-    reply_to: ActorRef[str]
-
-
-GateMsg = Call | GetState
-
-
-def gateway(breaker: Breaker) -> Behavior[GateMsg]:
-    def receive(ctx: ActorContext[GateMsg], msg: GateMsg) -> Behavior[GateMsg]:
+    async def call_service(self, *, healthy: bool) -> str:
+        """Pretend to call a service, which fails unless it is ``healthy``."""
         now = anyio.current_time()
-        match msg:
-            case Call(reply_to=reply_to) if not breaker.allows(now):
-                reply_to.tell("circuit open")
-                return Behaviors.same()
-            case Call(healthy, reply_to):
-                reply_to.tell("ok" if healthy else "service error")
-                return gateway(breaker.succeeded() if healthy else breaker.failed(now))
-            case GetState(reply_to):
-                reply_to.tell("closed" if breaker.opened_at is None else "open")
-                return Behaviors.same()
+        if not self._breaker.allows(now):
+            return "circuit open"
+        if not healthy:
+            self._breaker = self._breaker.failed(now)
+            return "service error"
+        self._breaker = self._breaker.succeeded()
+        return "ok"
 
-    return Behaviors.receive(receive)
+    async def state(self) -> str:
+        return "closed" if self._breaker.opened_at is None else "open"
 
 
 async def main() -> None:
     async with ActorSystem("gateway") as system:
-        ref = system.spawn(gateway(Breaker(rest=1)), "gateway")
+        gateway = await system.start(Gateway, Breaker(rest=1))
 
         for _ in range(3):
-            print(await system.ask(ref, Call, False))
-        print(f"state: {await system.ask(ref, GetState)}")
-        print(await system.ask(ref, Call, True))
+            print(await gateway.call_service(healthy=False))
+        print(f"state: {await gateway.state()}")
+        print(await gateway.call_service(healthy=True))
         await anyio.sleep(1.1)
-        print(await system.ask(ref, Call, True))
-        print(f"state: {await system.ask(ref, GetState)}")
+        print(await gateway.call_service(healthy=True))
+        print(f"state: {await gateway.state()}")
 
 
 if __name__ == "__main__":

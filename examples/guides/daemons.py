@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import os
 from collections import Counter
-from collections.abc import Callable
 from contextlib import AsyncExitStack
-from dataclasses import dataclass
 
 import anyio
 
-from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem, Settings
+from casty_trio import Actor, Behavior, Behaviors, Call, ClusteredActorSystem, Every, Settings
 from casty_trio.cluster import DaemonsRef
 
 DOCUMENTS = range(40)
@@ -20,47 +18,35 @@ INDEXED: Counter[int] = Counter()
 DONE = anyio.Event()
 
 
-@dataclass(frozen=True)
-class Where:
-    reply_to: ActorRef[str]
+class Indexer(Actor):
+    def __init__(self, index: int, count: int) -> None:
+        self._index = index
+        self._documents = [document for document in DOCUMENTS if document % count == index]
+
+    async def on_start(self) -> None:
+        # A daemon moves only between two calls, so it works in short calls of a timer instead of in a loop.
+        self.ctx.schedule("next", Every(seconds=0.01), self._index_next)
+
+    async def host(self) -> str:
+        return self.ctx.cluster.node_id
+
+    async def _index_next(self) -> None:
+        if INDEXED[self._index] < len(self._documents):
+            INDEXED[self._index] += 1
+        else:
+            self.ctx.unschedule("next")
+        if INDEXED.total() == len(DOCUMENTS):
+            DONE.set()
 
 
-@dataclass(frozen=True)
-class Index:
-    """Sent by the timer."""
+def indexer(index: int, count: int) -> Behavior[Call[Indexer]]:
+    return Behaviors.of(Indexer, index, count)
 
 
-IndexerMsg = Where | Index
-
-
-def indexers(node_id: str) -> Callable[[int, int], Behavior[IndexerMsg]]:
-    def indexer(index: int, count: int) -> Behavior[IndexerMsg]:
-        mine = [document for document in DOCUMENTS if document % count == index]
-
-        def receive(ctx: ActorContext[IndexerMsg], msg: IndexerMsg) -> None:
-            match msg:
-                case Where(reply_to):
-                    reply_to.tell(node_id)
-                case Index() if INDEXED[index] < len(mine):
-                    INDEXED[index] += 1
-                case Index():
-                    if INDEXED.total() == len(DOCUMENTS):
-                        DONE.set()
-                    ctx.timers.cancel("next")
-
-        def setup(ctx: ActorContext[IndexerMsg]) -> Behavior[IndexerMsg]:
-            ctx.timers.periodic("next", 0.01, Index())
-            return Behaviors.receive(receive)
-
-        return Behaviors.setup(setup)
-
-    return indexer
-
-
-async def print_hosts(system: ClusteredActorSystem, workers: DaemonsRef[IndexerMsg], nodes: int) -> None:
+async def print_hosts(system: ClusteredActorSystem, workers: DaemonsRef[Call[Indexer]], nodes: int) -> None:
     """Wait until the workers are distributed over this number of nodes, and print the hosts."""
     while True:
-        found = [await system.ask(workers.worker(index), Where, timeout=30.0) for index in range(workers.count)]
+        found = [await system.proxy(Indexer, workers.worker(index)).host() for index in range(workers.count)]
         counts = Counter(found)
         if len(counts) == nodes and max(counts.values()) - min(counts.values()) <= 1:
             break
@@ -70,7 +56,7 @@ async def print_hosts(system: ClusteredActorSystem, workers: DaemonsRef[IndexerM
 
 async def main() -> None:
     async with AsyncExitStack() as stack:
-        systems, refs = list[ClusteredActorSystem](), list[DaemonsRef[IndexerMsg]]()
+        systems, refs = list[ClusteredActorSystem](), list[DaemonsRef[Call[Indexer]]]()
         for number in (1, 2):
             system = ClusteredActorSystem(
                 name="library",
@@ -81,7 +67,7 @@ async def main() -> None:
                 settings=Settings.local(),
             )
             systems.append(await stack.enter_async_context(system))
-            refs.append(system.spawn(Behaviors.daemons(indexers(system.node_id), 4), "indexers"))
+            refs.append(system.spawn(Behaviors.daemons(indexer, 4), "indexers"))
             await system.wait_for(number)
         await print_hosts(systems[0], refs[0], nodes=2)
         await DONE.wait()

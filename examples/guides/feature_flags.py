@@ -4,50 +4,31 @@ from __future__ import annotations
 
 import os
 from contextlib import AsyncExitStack
-from dataclasses import dataclass
 
 import anyio
 
-from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusterClient, ClusteredActorSystem
+from casty_trio import Actor, ClusterClient, ClusteredActorSystem
+from casty_trio.cluster import SharedFlag
 
 
-@dataclass(frozen=True)
-class Switched:
-    on: bool
-
-
-@dataclass(frozen=True)
-class Order:
-    item: str
-    reply_to: ActorRef[str]
-
-
-def shop(system: ClusteredActorSystem) -> Behavior[Switched | Order]:
+class Shop(Actor):
     """Sells wrapped items while the flag is on. A background task of the actor receives the changes."""
-    wrapping = system.data.flag("gift-wrapping")
 
-    def selling(wraps: bool) -> Behavior[Switched | Order]:
-        def receive(ctx: ActorContext[Switched | Order], message: Switched | Order) -> Behavior[Switched | Order]:
-            match message:
-                case Switched(on):
-                    print(f"{system.node_id}: gift wrapping is {'on' if on else 'off'}")
-                    return selling(on)
-                case Order(item, reply_to):
-                    reply_to.tell(f"{item}, wrapped" if wraps else item)
-                    return Behaviors.same()
+    def __init__(self, wrapping: SharedFlag) -> None:
+        self._wraps = False
+        self.ctx.start_soon(self._follow, wrapping)
 
-        return Behaviors.receive(receive)
+    async def order(self, item: str) -> str:
+        return f"{item}, wrapped" if self._wraps else item
 
-    def setup(ctx: ActorContext[Switched | Order]) -> Behavior[Switched | Order]:
-        async def follow() -> None:
-            async with wrapping.changes() as values:
-                async for on in values:
-                    ctx.self.tell(Switched(on))
+    async def _follow(self, wrapping: SharedFlag) -> None:
+        async with wrapping.changes() as values:
+            async for on in values:
+                self.ctx.tell(self._switch, on)  # waits for its turn, so the flag never changes during an order
 
-        ctx.start_soon(follow)
-        return selling(wraps=False)
-
-    return Behaviors.setup(setup)
+    async def _switch(self, on: bool) -> None:
+        print(f"{self.ctx.cluster.node_id}: gift wrapping is {'on' if on else 'off'}")
+        self._wraps = on
 
 
 async def main() -> None:
@@ -59,13 +40,13 @@ async def main() -> None:
             systems.append(await stack.enter_async_context(system))
         await systems[0].wait_for(3)
 
-        ref = systems[2].spawn(shop(systems[2]), "shop")
-        bought = await systems[2].ask(ref, Order, "tea")
+        shop = await systems[2].start(Shop, systems[2].data.flag("gift-wrapping"))
+        bought = await shop.order("tea")
         print(bought)
         async with ClusterClient([systems[0].self_node.address], "shop") as client:
             await client.data.flag("gift-wrapping").switch(True, write="all")
         while bought == "tea":
-            bought = await systems[2].ask(ref, Order, "tea")
+            bought = await shop.order("tea")
         print(bought)
 
 

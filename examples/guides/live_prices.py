@@ -8,7 +8,7 @@ from dataclasses import dataclass
 import anyio
 from anyio.abc import TaskStatus
 
-from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusterClient, ClusteredActorSystem, Topic
+from casty_trio import Actor, Behaviors, ClusterClient, ClusteredActorSystem, Topic
 from casty_trio.events import Lagged
 
 
@@ -21,13 +21,11 @@ class Price:
 PRICES: Topic[Price] = Topic("prices")
 
 
-def share(symbol: str) -> Behavior[int]:
-    """An entity, which may move to another node at any time. So it does not keep the refs of clients."""
+class Share(Actor):
+    """A sharded actor, which may move to another node at any time. So it does not keep the refs of clients."""
 
-    def receive(ctx: ActorContext[int], amount: int) -> None:
-        ctx.system.pubsub.publish(PRICES, Price(symbol, amount))
-
-    return Behaviors.receive(receive)
+    async def trade(self, amount: int) -> None:
+        self.ctx.system.pubsub.publish(PRICES, Price(self.ctx.id, amount))
 
 
 async def print_prices(client: ClusterClient, task_status: TaskStatus[None]) -> None:
@@ -39,8 +37,8 @@ async def print_prices(client: ClusterClient, task_status: TaskStatus[None]) -> 
 
 
 def serve_prices(system: ClusteredActorSystem) -> None:
-    """Spawn the entities on one node, and open their topic to clients."""
-    system.spawn(Behaviors.sharded(share), "share")
+    """Spawn the shares on one node, and open their topic to clients."""
+    system.spawn(Behaviors.sharded(Share))
     system.client_receptionist().register_topic(PRICES, Price)
 
 
@@ -53,12 +51,12 @@ async def main() -> None:
             await second.wait_for(2)
             async with ClusterClient([contact], "exchange") as client, anyio.create_task_group() as tasks:
                 await tasks.start(print_prices, client)
-                tea: ActorRef[int] = second.entity_ref("share", "tea")
-                tea.tell(12)
+                tea = second.proxy(Share, "tea")
+                await tea.trade(12)
                 await anyio.sleep(0.5)
                 await first.leave()
                 await anyio.sleep(0.5)
-                tea.tell(13)
+                await tea.trade(13)
                 await anyio.sleep(0.5)
                 tasks.cancel_scope.cancel()
 

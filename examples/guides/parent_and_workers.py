@@ -3,72 +3,56 @@
 from __future__ import annotations
 
 import os
-from dataclasses import dataclass
 
 import anyio
 
-from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors, Terminated
+from casty_trio import Actor, ActorSystem, Terminated
 
 
-@dataclass(frozen=True)
-class Hire:
-    name: str
-
-
-@dataclass(frozen=True)
-class Task:
-    description: str
-    reply_to: ActorRef[bool]
-
-
-TeamMsg = Hire | Task
-Workers = tuple[ActorRef[Task], ...]
-
-
-def worker(patience: int) -> Behavior[Task]:
+class Worker(Actor):
     """Stops after ``patience`` tasks."""
 
-    def receive(ctx: ActorContext[Task], task: Task) -> Behavior[Task]:
-        print(f"{ctx.self.address.name} does {task.description}")
-        task.reply_to.tell(True)
-        return worker(patience - 1) if patience > 1 else Behaviors.stopped()
+    def __init__(self, name: str, patience: int) -> None:
+        self._name = name
+        self._patience = patience
 
-    return Behaviors.receive(receive)
-
-
-def hire(ctx: ActorContext[TeamMsg], name: str) -> ActorRef[Task]:
-    print(f"{name} is hired")
-    worker_ref = ctx.spawn(worker(patience=2), name)
-    ctx.watch(worker_ref)
-    return worker_ref
+    async def do(self, task: str) -> None:
+        print(f"{self._name} does {task}")
+        self._patience -= 1
+        if self._patience == 0:
+            self.ctx.stop(self)
 
 
-def team(workers: Workers = ()) -> Behavior[TeamMsg]:
-    def receive(ctx: ActorContext[TeamMsg], msg: TeamMsg) -> Behavior[TeamMsg]:
-        match msg:
-            case Hire(name):
-                return team((*workers, hire(ctx, name)))
-            case Task():
-                first, *others = workers
-                first.tell(msg)  # the worker replies directly to the caller
-                return team((*others, first))
+class Team(Actor):
+    def __init__(self) -> None:
+        self._workers: list[Worker] = []
 
-    def on_signal(ctx: ActorContext[TeamMsg], signal: Terminated) -> Behavior[TeamMsg]:
+    async def hire(self, name: str) -> None:
+        print(f"{name} is hired")
+        worker = await self.ctx.start(Worker, name, 2, name=name)
+        self.ctx.watch(worker)
+        self._workers.append(worker)
+
+    async def assign(self, task: str) -> None:
+        """Let the workers take turns."""
+        worker = self._workers.pop(0)
+        self._workers.append(worker)
+        await worker.do(task)
+
+    async def on_terminated(self, signal: Terminated) -> None:
         name = signal.ref.address.name
         print(f"{name} has retired")
-        left = tuple(each for each in workers if each != signal.ref)
-        return team((*left, hire(ctx, f"{name}-junior")))
-
-    return Behaviors.receive(receive, on_signal)
+        self._workers = [worker for worker in self._workers if worker.ref != signal.ref]
+        await self.hire(f"{name}-junior")
 
 
 async def main() -> None:
     async with ActorSystem("company") as system:
-        ref = system.spawn(team(), "team")
+        team = await system.start(Team, name="team")
         for name in ("ann", "bob"):
-            ref.tell(Hire(name))
-        for description in ("the dishes", "the floor", "the windows"):
-            await system.ask(ref, Task, description)
+            await team.hire(name)
+        for task in ("the dishes", "the floor", "the windows"):
+            await team.assign(task)
         await anyio.sleep(0.1)
         print(system.tree())
 

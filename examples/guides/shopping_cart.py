@@ -3,72 +3,44 @@
 from __future__ import annotations
 
 import os
-from dataclasses import dataclass
 
 import anyio
 
-from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors
+from casty_trio import Actor, ActorSystem
 
 
-@dataclass(frozen=True)
-class AddItem:
-    name: str
-    price: float
+class Cart(Actor):
+    def __init__(self, lifetime: float) -> None:
+        self._lifetime = lifetime
+        self._items: list[tuple[str, float]] = []
 
+    async def add(self, name: str, price: float) -> None:
+        self._items.append((name, price))
+        self.ctx.schedule("expire", self._lifetime, self._expire)  # replaces the previous timer
 
-@dataclass(frozen=True)
-class GetTotal:
-    reply_to: ActorRef[float]
+    async def total(self) -> float:
+        return sum(price for _, price in self._items)
 
+    async def check_out(self) -> str:
+        self.ctx.stop(self)  # takes effect after this call, and also ends the timer
+        return f"{len(self._items)} items, ${await self.total():.2f}"
 
-@dataclass(frozen=True)
-class Checkout:
-    reply_to: ActorRef[str]
-
-
-@dataclass(frozen=True)
-class Expire:
-    pass
-
-
-CartMsg = AddItem | GetTotal | Checkout | Expire
-
-
-def cart(lifetime: float, items: tuple[AddItem, ...] = ()) -> Behavior[CartMsg]:
-    """A cart with these items. The arguments contain its complete state."""
-    total = sum(item.price for item in items)
-
-    def receive(ctx: ActorContext[CartMsg], msg: CartMsg) -> Behavior[CartMsg]:
-        match msg:
-            case AddItem():
-                ctx.timers.once("expire", lifetime, Expire())  # replaces the previous timer
-                return cart(lifetime, (*items, msg))
-            case GetTotal(reply_to):
-                reply_to.tell(total)
-                return Behaviors.same()
-            case Checkout(reply_to):
-                reply_to.tell(f"{len(items)} items, ${total:.2f}")
-                return Behaviors.stopped()  # also ends the timer
-            case Expire():
-                print("Cart expired — items discarded")
-                return Behaviors.stopped()
-
-    return Behaviors.receive(receive)
+    async def _expire(self) -> None:
+        print("Cart expired — items discarded")
+        self.ctx.stop(self)
 
 
 async def main() -> None:
     async with ActorSystem("shop") as system:
-        first = system.spawn(cart(lifetime=1800.0), "cart-1")
-        first.tell(AddItem("keyboard", 75))
-        first.tell(AddItem("mouse", 25))
-        total = await system.ask(first, GetTotal)
-        print(f"Total: ${total:.2f}")
-        receipt = await system.ask(first, Checkout)
-        print(f"Receipt: {receipt}")
+        first = await system.start(Cart, 1800.0)
+        await first.add("keyboard", 75)
+        await first.add("mouse", 25)
+        print(f"Total: ${await first.total():.2f}")
+        print(f"Receipt: {await first.check_out()}")
 
-        second = system.spawn(cart(lifetime=0.1), "cart-2")
-        second.tell(AddItem("monitor", 300))
+        second = await system.start(Cart, 0.1)
         print("Waiting for cart-2 to expire...")
+        await second.add("monitor", 300)
         await system.wait_stopped(second)
 
 

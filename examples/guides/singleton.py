@@ -3,50 +3,38 @@
 from __future__ import annotations
 
 import os
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
 
 import anyio
 
-from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem, Settings
+from casty_trio import Actor, Behaviors, ClusteredActorSystem, Settings, resource
 
 STORED = {"next": 1}
 """Stands in for a database. With a real one, give the singleton a lease: see docs/how-to/fence-your-database.md."""
 
 
-@dataclass(frozen=True)
-class Draw:
-    reply_to: ActorRef[str]
+@dataclass
+class Roll:
+    next_ticket: int
 
 
-@dataclass(frozen=True)
-class Close:
-    """The stop message."""
+class TicketMachine(Actor):
+    @resource
+    async def roll(self) -> AsyncIterator[Roll]:
+        """Continue with the stored number, and store the next one before the machine moves."""
+        roll = Roll(STORED["next"])
+        print(f"{self.ctx.cluster.node_id} runs the machine, from ticket {roll.next_ticket}")
+        try:
+            yield roll
+        finally:
+            STORED["next"] = roll.next_ticket
 
-
-TicketMsg = Draw | Close
-
-
-def tickets(node_id: str) -> Behavior[TicketMsg]:
-    """The ticket machine on one node. It continues with the stored number."""
-
-    def drawing(number: int) -> Behavior[TicketMsg]:
-        def receive(ctx: ActorContext[TicketMsg], msg: TicketMsg) -> Behavior[TicketMsg]:
-            match msg:
-                case Draw(reply_to):
-                    reply_to.tell(f"ticket {number} from {node_id}")
-                    return drawing(number + 1)
-                case Close():
-                    STORED["next"] = number
-                    return Behaviors.stopped()
-
-        return Behaviors.receive(receive)
-
-    def setup(_: ActorContext[TicketMsg]) -> Behavior[TicketMsg]:
-        print(f"{node_id} runs the machine, from ticket {STORED['next']}")
-        return drawing(STORED["next"])
-
-    return Behaviors.setup(setup)
+    async def draw(self) -> str:
+        number = self.roll.next_ticket
+        self.roll.next_ticket += 1
+        return f"ticket {number} from {self.ctx.cluster.node_id}"
 
 
 async def main() -> None:
@@ -63,13 +51,14 @@ async def main() -> None:
             )
             systems.append(await stack.enter_async_context(system))
             await systems[0].wait_for(number)  # so node-1 is the oldest node, which hosts the singleton
-        refs = [
-            system.spawn(Behaviors.singleton(tickets(system.node_id), stop_message=Close()), "tickets") for system in systems
-        ]
-        for _ in range(2):
-            print(await systems[2].ask(refs[2], Draw, timeout=30.0))
+        for system in systems:
+            system.spawn(Behaviors.singleton(TicketMachine))
+
+        machine = systems[2].proxy(TicketMachine)
+        print(await machine.draw())
+        print(await machine.draw())
         await systems[0].leave()
-        print(await systems[2].ask(refs[2], Draw, timeout=30.0))
+        print(await machine.draw())
 
 
 if __name__ == "__main__":

@@ -4,25 +4,22 @@ from __future__ import annotations
 
 import logging
 import os
-from dataclasses import dataclass
 
 import anyio
 
-import casty_trio as casty
-from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors, Directive
+from casty_trio import Actor, ActorSystem, Backoff, Directive, OneForOneStrategy
+from casty_trio.errors import ActorFailedError
 
 logging.getLogger("casty_trio").addHandler(logging.NullHandler())  # hides the tracebacks of failures
 
 
-@dataclass(frozen=True)
-class Job:
-    text: str
-    reply_to: ActorRef[int]
+class Worker(Actor):
+    def __init__(self) -> None:
+        self._done = 0
 
-
-def worker(done: int = 0) -> Behavior[Job]:
-    def receive(ctx: ActorContext[Job], job: Job) -> Behavior[Job]:
-        match job.text:
+    async def work(self, job: str) -> int:
+        """Do a job, and return the number of jobs that this object has done."""
+        match job:
             case "typo":
                 raise LookupError("no such job")
             case "leak":
@@ -31,44 +28,43 @@ def worker(done: int = 0) -> Behavior[Job]:
                 raise RuntimeError("nothing is left to work with")
             case "strike":
                 raise PermissionError("that is for somebody else to decide")
-        job.reply_to.tell(done + 1)
-        return worker(done + 1)
-
-    return Behaviors.receive(receive)
+            case _:
+                self._done += 1
+                return self._done
 
 
 def decide(failure: Exception) -> Directive:
     match failure:
         case LookupError():
-            return Directive.resume  # skip the message, keep the state
+            return Directive.resume  # only this call fails, and the attributes stay
         case ValueError():
-            return Directive.restart  # start again with the initial behaviour
+            return Directive.restart  # replace the object with a new one
         case PermissionError():
             return Directive.escalate  # let the parent fail instead
         case _:
             return Directive.stop
 
 
-def supervised() -> Behavior[Job]:
-    strategy = casty.OneForOneStrategy(max_restarts=3, within=60.0, backoff=casty.Backoff(0.01, 0.1), decider=decide)
-    return Behaviors.supervise(worker(), strategy)
+async def start_worker(system: ActorSystem) -> Worker:
+    strategy = OneForOneStrategy(max_restarts=3, within=60.0, backoff=Backoff(0.01, 0.1), decider=decide)
+    return await system.start(Worker, name="worker", strategy=strategy)
 
 
 async def main() -> None:
     async with ActorSystem("supervision") as system:
-        ref = system.spawn(supervised(), "worker")
-        for text in ("sweep", "wash", "typo", "iron", "leak", "sweep", "fire"):
+        worker = await start_worker(system)
+        for job in ("sweep", "wash", "typo", "iron", "leak", "sweep", "fire"):
             try:
-                done = await system.ask(ref, Job, text)
-                print(f"{text}: {done}")
-            except casty.errors.ActorFailedError as error:
-                print(f"{text}: {error.__cause__!r}")
-        await system.wait_stopped(ref)
+                print(f"{job}: {await worker.work(job)}")
+            except ActorFailedError as error:
+                print(f"{job}: {error.__cause__!r}")
+        await system.wait_stopped(worker)
         print("The worker has stopped")
 
     try:
         async with ActorSystem("escalation") as system:
-            system.spawn(supervised(), "worker").tell(Job("strike", system.dead_letters))
+            worker = await start_worker(system)
+            system.tell(worker.work, "strike")
             await anyio.sleep_forever()
     except PermissionError as error:
         print(f"The block raised: {error!r} ({error.__notes__[0]})")

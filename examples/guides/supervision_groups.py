@@ -4,76 +4,78 @@ from __future__ import annotations
 
 import logging
 import os
-from dataclasses import dataclass
 
 import anyio
 
-import casty_trio as casty
-from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors, Directive
+from casty_trio import (
+    Actor,
+    ActorSystem,
+    AllForOneStrategy,
+    Directive,
+    OneForOneStrategy,
+    RestForOneStrategy,
+    SupervisionStrategy,
+)
+from casty_trio.events import ActorRestarted
 
 logging.getLogger("casty_trio").addHandler(logging.NullHandler())  # hides the tracebacks of failures
 
 
-@dataclass(frozen=True)
-class GetCount:
-    reply_to: ActorRef[int]
+class Worker(Actor):
+    """Counts the jobs since its last start."""
+
+    def __init__(self) -> None:
+        self._count = 0
+
+    async def work(self, job: str) -> None:
+        if job == "boom":
+            raise ValueError(job)
+        self._count += 1
+
+    async def count(self) -> int:
+        return self._count
 
 
-Msg = str | GetCount
-
-
-def worker(count: int = 0) -> Behavior[Msg]:
-    """Counts the messages since its last start."""
-
-    def receive(ctx: ActorContext[Msg], msg: Msg) -> Behavior[Msg]:
-        match msg:
-            case "boom":
-                raise ValueError("boom")
-            case GetCount(reply_to):
-                reply_to.tell(count)
-                return Behaviors.same()
-            case _:
-                return worker(count + 1)
-
-    return Behaviors.receive(receive)
-
-
-async def show(system: ActorSystem, strategy: casty.SupervisionStrategy) -> None:
+async def show(system: ActorSystem, strategy: SupervisionStrategy) -> None:
     """Start three workers with a common strategy, let the second one fail, and print their counts."""
-    team = {name: system.spawn(Behaviors.supervise(worker(), strategy)) for name in ("task-a", "task-b", "task-c")}
-    for ref in team.values():
-        ref.tell("something")
-        await system.ask(ref, GetCount)  # wait until the message is handled
-    team["task-b"].tell("boom")
-    await system.ask(team["task-b"], GetCount)  # wait until the failure is handled
-    counts = [f"{name} {await system.ask(ref, GetCount)}" for name, ref in team.items()]
+    team = {name: await system.start(Worker, strategy=strategy) for name in ("task-a", "task-b", "task-c")}
+    for worker in team.values():
+        await worker.work("something")
+
+    system.tell(team["task-b"].work, "boom")
+    await team["task-b"].count()  # returns after the restart
+
+    counts = [f"{name} {await worker.count()}" for name, worker in team.items()]
     print(f"{type(strategy).__name__}: {', '.join(counts)}")
 
 
-def manager() -> Behavior[Msg]:
-    """Forwards its messages to a child, whose failures are escalated to it."""
+class Manager(Actor):
+    """Passes jobs to a child, whose failures are escalated to the manager."""
 
-    def setup(ctx: ActorContext[Msg]) -> Behavior[Msg]:
+    async def on_start(self) -> None:
         print("The manager starts")
-        escalate = casty.OneForOneStrategy(decider=lambda failure: Directive.escalate)
-        child = ctx.spawn(Behaviors.supervise(worker(), escalate), "worker")
-        return Behaviors.receive(lambda ctx, msg: child.tell(msg))
+        escalate = OneForOneStrategy(decider=lambda failure: Directive.escalate)
+        self._worker = await self.ctx.start(Worker, strategy=escalate)
 
-    return Behaviors.supervise(Behaviors.setup(setup), casty.OneForOneStrategy())
+    async def assign(self, job: str) -> None:
+        self.ctx.tell(self._worker.work, job)
+
+    async def count(self) -> int:
+        return await self._worker.count()
 
 
 async def main() -> None:
     async with ActorSystem("groups") as system:
-        await show(system, casty.OneForOneStrategy())
-        await show(system, casty.RestForOneStrategy())
-        await show(system, casty.AllForOneStrategy())
+        await show(system, OneForOneStrategy())
+        await show(system, RestForOneStrategy())
+        await show(system, AllForOneStrategy())
 
-        ref = system.spawn(manager(), "manager")
-        async with system.events(casty.events.ActorRestarted) as restarts:
-            for text in ("something", "boom"):
-                ref.tell(text)
+        manager = await system.start(Manager, strategy=OneForOneStrategy())
+        async with system.events(ActorRestarted) as restarts:
+            await manager.assign("something")
+            await manager.assign("boom")
             await anext(restarts)
-        print(f"Its new worker has counted to {await system.ask(ref, GetCount)}")
+        print(f"Its new worker has counted to {await manager.count()}")
 
 
 if __name__ == "__main__":

@@ -10,19 +10,18 @@ import sys
 
 import anyio
 
-from casty_trio import ActorRef, ClusterClient
-from examples.loyalty_two_processes.messages import SHARD_TYPE, SYSTEM, AddPoints, GetPoints, LoyaltyMsg
+from casty_trio import ClusterClient
+from examples.loyalty_two_processes.customer import SYSTEM, Customer
 
 
 async def main(port: int, file: str) -> None:
     # The node accepts only clients that can read the secret in its store.
     async with ClusterClient(contact_points=[("127.0.0.1", port)], system_name=SYSTEM, store=file) as client:
         for user, amounts in {"user-1": (100, 50), "user-2": (200,)}.items():
-            customer: ActorRef[LoyaltyMsg] = client.entity_ref(SHARD_TYPE, user)
+            customer = client.entity(Customer, user)
             for amount in amounts:
-                customer.tell(AddPoints(amount))
-            points = await client.ask(customer, GetPoints)
-            print(f"{user}: {points} points")
+                await customer.earn(amount)
+            print(f"{user}: {await customer.points()} points")
 
 
 if __name__ == "__main__":

@@ -11,32 +11,18 @@ import sys
 
 import anyio
 
-from casty_trio import ActorContext, Behavior, Behaviors, ClusteredActorSystem
-from casty_trio.stores import SqliteStore
-from examples.loyalty_two_processes.messages import SHARD_TYPE, SYSTEM, AddPoints, GetPoints, LoyaltyMsg
-
-
-def customer(user: str) -> Behavior[LoyaltyMsg]:
-    def on_command(ctx: ActorContext[LoyaltyMsg], points: int, msg: LoyaltyMsg) -> int | Behavior[LoyaltyMsg]:
-        match msg:
-            case AddPoints(amount):
-                return points + amount
-            case GetPoints(reply_to):
-                reply_to.tell(points)
-                return Behaviors.same()
-
-    return Behaviors.durable_state(initial_state=0, on_command=on_command)
+from casty_trio import ClusteredActorSystem
+from examples.loyalty_two_processes.customer import SYSTEM, Customer
 
 
 async def main(port: int, file: str) -> None:
-    store = SqliteStore(file)
     with anyio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
-        async with ClusteredActorSystem(SYSTEM, "127.0.0.1", port, "node-1", store=store) as system:
-            system.spawn(Behaviors.sharded(customer), SHARD_TYPE)
+        async with ClusteredActorSystem(SYSTEM, "127.0.0.1", port, "node-1", store=file) as system:
+            system.serve(Customer)
             print(system.address.port, flush=True)
             await anext(signals)
-            handled = system.report().type(SHARD_TYPE).handled
-    print(f"The node has handled {handled} messages, and leaves.")
+            handled = system.report().type("Customer").handled
+    print(f"The node has handled {handled} calls, and leaves.")
 
 
 if __name__ == "__main__":

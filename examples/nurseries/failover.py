@@ -2,8 +2,6 @@
 
 A node is an `async with` block, so it starts and ends like any other task. Here the nodes share a process, but they
 communicate over TCP, as they would on three machines.
-
-The service is a behaviour instead of an `Actor` class: a function that reads its messages from a channel.
 """
 
 import logging
@@ -12,17 +10,7 @@ from dataclasses import dataclass
 
 import trio
 
-from casty_trio import (
-    ActorAddress,
-    ActorContext,
-    ActorRef,
-    Behavior,
-    Behaviors,
-    ClusterClient,
-    ClusteredActorSystem,
-    MailboxReceiveChannel,
-    ServiceKey,
-)
+from casty_trio import Actor, ActorAddress, Behaviors, Call, ClusterClient, ClusteredActorSystem, ServiceKey
 from casty_trio.errors import AskError
 
 SYSTEM = "library"
@@ -34,21 +22,12 @@ class Counted:
     node: str
 
 
-@dataclass(frozen=True)
-class Count:
-    text: str
-    reply_to: ActorRef[Counted]
+class WordCounter(Actor):
+    async def count(self, text: str) -> Counted:
+        return Counted(len(text.split()), self.ctx.cluster.node_id)
 
 
-def counter(node: str) -> Behavior[Count]:
-    async def run(ctx: ActorContext[Count], mailbox: MailboxReceiveChannel[Count]) -> None:
-        async for message in mailbox:
-            message.reply_to.tell(Counted(len(message.text.split()), node))
-
-    return Behaviors.task(run)
-
-
-COUNTERS: ServiceKey[Count] = ServiceKey("counters")
+COUNTERS: ServiceKey[Call[WordCounter]] = ServiceKey("counters")
 """Nodes and clients find each counter by this key, for as long as it lives."""
 
 
@@ -64,7 +43,7 @@ async def run_node(
     """Run a node until it is cancelled. It counts as started when it has joined the others."""
     with trio.CancelScope() as cancel_scope:
         async with ClusteredActorSystem(SYSTEM, node_id=name, seed_nodes=[other.address for other in others]) as node:
-            node.spawn(Behaviors.discoverable(counter(name), key=COUNTERS), "counter")
+            node.spawn(Behaviors.discoverable(WordCounter, key=COUNTERS), "counter")
             await node.wait_for(len(others) + 1)
             task_status.started(RunningNode(node.address, cancel_scope))
             await trio.sleep_forever()
@@ -85,14 +64,14 @@ async def wait_for_counters(client: ClusterClient, number: int) -> None:
 
 
 async def count_words(client: ClusterClient, text: str) -> Counted:
-    """Ask one counter after the other until one replies. The caller limits the time with a cancel scope.
+    """Call one counter after the other until one replies. The caller limits the time with a cancel scope.
 
-    A node may end after it has handled a message, but before it replies. So repeat only what is safe to do twice.
+    A node may end after it has handled a call, but before it replies. So repeat only what is safe to do twice.
     """
     while True:
         for instance in client.lookup(COUNTERS).instances:
             try:
-                return await client.ask(instance.ref, Count, text, timeout=1)
+                return await client.proxy(WordCounter, instance.ref, call_timeout=1).count(text)
             except AskError:
                 continue  # a node that has ended stays in the listing for a moment
         await trio.sleep(0.1)

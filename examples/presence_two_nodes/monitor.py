@@ -10,10 +10,10 @@ import sys
 
 import anyio
 
-from casty_trio import ClusterClient, ServiceInstance
-from examples.presence_two_nodes.messages import CHAT, SYSTEM, ChatMsg, Leave, Say
+from casty_trio import ClusterClient
+from examples.presence_two_nodes.user import SYSTEM, USERS, User
 
-OnlineUsers = dict[str, ServiceInstance[ChatMsg]]
+OnlineUsers = dict[str, User]
 
 
 def print_changes(before: OnlineUsers, now: OnlineUsers) -> None:
@@ -26,14 +26,14 @@ def print_changes(before: OnlineUsers, now: OnlineUsers) -> None:
 async def main(port: int) -> None:
     async with ClusterClient(contact_points=[("127.0.0.1", port)], system_name=SYSTEM) as client:
         known: OnlineUsers = {}
-        async with client.subscribe(CHAT) as listings:
+        async with client.subscribe(USERS) as listings:
             async for listing in listings:
-                now = {instance.ref.address.name: instance for instance in listing.instances}
+                now = {each.ref.address.name: client.proxy(User, each.ref) for each in listing.instances}
                 print_changes(known, now)
                 if len(now) == 2:
-                    for name, instance in sorted(now.items()):  # directly to the node of each user
-                        instance.ref.tell(Say(f"hello {name}"))
-                    now["alice"].ref.tell(Leave())
+                    for name, user in sorted(now.items()):  # directly to the node of each user
+                        await user.read(f"hello {name}")
+                    await now["alice"].leave()
                 if known and not now:
                     break
                 known = now

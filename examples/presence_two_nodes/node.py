@@ -11,27 +11,15 @@ import sys
 
 import anyio
 
-from casty_trio import ActorContext, Behavior, Behaviors, ClusteredActorSystem
-from examples.presence_two_nodes.messages import CHAT, SYSTEM, ChatMsg, Leave, Say
-
-
-def user(name: str) -> Behavior[ChatMsg]:
-    def receive(ctx: ActorContext[ChatMsg], message: ChatMsg) -> Behavior[ChatMsg] | None:
-        match message:
-            case Say(text):
-                print(f"{name} reads: {text}", flush=True)
-                return None
-            case Leave():
-                return Behaviors.stopped()
-
-    return Behaviors.receive(receive)
+from casty_trio import Behaviors, ClusteredActorSystem
+from examples.presence_two_nodes.user import SYSTEM, USERS, User
 
 
 async def main(name: str, port: int, seeds: list[tuple[str, int]]) -> None:
     with anyio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
         async with ClusteredActorSystem(SYSTEM, "127.0.0.1", port, f"node-of-{name}", seed_nodes=seeds) as system:
             await system.wait_for(1 + len(seeds))
-            system.spawn(Behaviors.discoverable(user(name), key=CHAT), name)
+            system.spawn(Behaviors.discoverable(Behaviors.of(User, name), key=USERS), name)
             print(system.address.port, flush=True)
             await anext(signals)
 

@@ -1,15 +1,16 @@
-"""The entities of the shop and their messages: carts, accounts and loyalty points. All processes import this module, so each
-type has the same name in all of them.
+"""The entities of the shop: carts, loyalty points and accounts. All processes import this module.
 
-The entities are durable: their state is in a store that the nodes share. So they keep it when they move to another node, and
-after a crash.
+Their state is in a store that the nodes share. So they keep it when they move to another node, and after a crash.
+
+The account is a durable behaviour, because it is also a service, and starts again after a crash without a message
+(`remember_entities`). An `Entity` has neither of these options.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, Passivation, ServiceKey, Settings, ShardEnvelope
+from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, Entity, Passivation, ServiceKey, Settings
 from casty_trio.settings import ClusterSettings, ShardingSettings
 
 SYSTEM = "shop"
@@ -24,14 +25,22 @@ SETTINGS = replace(
 """Shorter times than the defaults, with which a lost node is removed after about 10 seconds."""
 
 
-@dataclass(frozen=True)
-class AddItem:
-    sku: str
+class Cart(Entity[list[str]], num_shards=NUM_SHARDS, role=ROLE):
+    async def add(self, item: str) -> None:
+        self.state.append(item)
+
+    async def items(self) -> list[str]:
+        return self.state
 
 
-@dataclass(frozen=True)
-class ViewCart:
-    reply_to: ActorRef[tuple[str, ...]]
+class Loyalty(Entity[int], num_shards=NUM_SHARDS, role=ROLE, passivation=Passivation(idle=1.0)):
+    """The loyalty points of a user. The entity is passivated after a second without calls."""
+
+    async def earn(self, points: int) -> None:
+        self.state += points
+
+    async def points(self) -> int:
+        return self.state
 
 
 @dataclass(frozen=True)
@@ -47,39 +56,10 @@ class GetBalance:
     reply_to: ActorRef[int]
 
 
-@dataclass(frozen=True)
-class AddPoints:
-    amount: int
-
-
-@dataclass(frozen=True)
-class GetPoints:
-    reply_to: ActorRef[int]
-
-
-CartMessage = AddItem | ViewCart
 AccountMessage = Deposit | GetBalance
-LoyaltyMessage = AddPoints | GetPoints
-
 
 OPEN_ACCOUNTS: ServiceKey[AccountMessage] = ServiceKey("open accounts")
 """Running accounts register here, so that other nodes can see them."""
-
-Items = tuple[str, ...]
-
-
-def cart(user: str) -> Behavior[CartMessage]:
-    """A cart. Its state is a tuple of items."""
-
-    def on_command(ctx: ActorContext[CartMessage], items: Items, message: CartMessage) -> Items | Behavior[CartMessage]:
-        match message:
-            case AddItem(sku):
-                return (*items, sku)
-            case ViewCart(reply_to):
-                reply_to.tell(items)
-                return Behaviors.same()
-
-    return Behaviors.durable_state(initial_state=(), on_command=on_command)
 
 
 def account(owner: str) -> Behavior[AccountMessage]:
@@ -97,25 +77,3 @@ def account(owner: str) -> Behavior[AccountMessage]:
                 return Behaviors.same()
 
     return Behaviors.discoverable(Behaviors.durable_state(initial_state=0, on_command=on_command), key=OPEN_ACCOUNTS)
-
-
-def loyalty(user: str) -> Behavior[LoyaltyMessage]:
-    """The loyalty points of a user. The state is their number."""
-
-    def on_command(
-        ctx: ActorContext[LoyaltyMessage], points: int, message: LoyaltyMessage
-    ) -> int | Behavior[LoyaltyMessage]:
-        match message:
-            case AddPoints(amount):
-                return points + amount
-            case GetPoints(reply_to):
-                reply_to.tell(points)
-                return Behaviors.same()
-
-    return Behaviors.durable_state(initial_state=0, on_command=on_command)
-
-
-def loyalties(*, proxy: bool = False) -> Behavior[ShardEnvelope[LoyaltyMessage]]:
-    """The sharded type. Its entities are passivated after a second without messages."""
-    idle = Passivation(idle=1.0)
-    return Behaviors.sharded(loyalty, num_shards=NUM_SHARDS, role=ROLE, proxy=proxy, passivation=idle)

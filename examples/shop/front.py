@@ -1,6 +1,6 @@
 """The front node. It starts three other nodes, restarts each of them under load, and kills one.
 
-It is a member of the cluster without entities, and sends messages to those of other nodes. From the root of the checkout:
+It is a member of the cluster without entities, and calls those of other nodes. From the root of the checkout:
 
 python -m examples.shop.front
 """
@@ -12,13 +12,12 @@ import os
 import sys
 import tempfile
 from collections.abc import Collection
-from functools import partial
 from pathlib import Path
 
 import anyio
 from anyio.abc import Process
 
-from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusterClient, ClusteredActorSystem, ShardEnvelope
+from casty_trio import Actor, ActorRef, Behaviors, ClusterClient, ClusteredActorSystem, ShardEnvelope, Terminated
 from casty_trio.errors import AskError
 from examples.shop.entities import (
     NUM_SHARDS,
@@ -28,17 +27,11 @@ from examples.shop.entities import (
     STATE,
     SYSTEM,
     AccountMessage,
-    AddItem,
-    AddPoints,
-    CartMessage,
+    Cart,
     Deposit,
     GetBalance,
-    GetPoints,
-    LoyaltyMessage,
-    ViewCart,
+    Loyalty,
     account,
-    cart,
-    loyalties,
 )
 
 ROOT = Path(__file__).parents[2]
@@ -48,6 +41,16 @@ TIMEOUT = 30.0
 """Seconds for one step, also on a slow machine."""
 
 
+class Watcher(Actor):
+    """Stops when the loyalty entity of a user has stopped."""
+
+    def __init__(self, user: str) -> None:
+        self.ctx.watch(self.ctx.cluster.entity_ref("Loyalty", user))
+
+    async def on_terminated(self, signal: Terminated) -> None:
+        self.ctx.stop(self)
+
+
 class Shop:
     """The front node, and the processes of the other nodes."""
 
@@ -55,10 +58,8 @@ class Shop:
         self.system = system
         self.processes: dict[str, Process] = {}
         self.folder = folder
-        sharded = partial(Behaviors.sharded, num_shards=NUM_SHARDS, role=ROLE, proxy=True)
-        self.carts: ActorRef[ShardEnvelope[CartMessage]] = system.spawn(sharded(cart), "cart")
-        self.accounts: ActorRef[ShardEnvelope[AccountMessage]] = system.spawn(sharded(account), "account")
-        self.loyalty: ActorRef[ShardEnvelope[LoyaltyMessage]] = system.spawn(loyalties(proxy=True), "loyalty")
+        accounts = Behaviors.sharded(account, num_shards=NUM_SHARDS, role=ROLE, proxy=True)
+        self.accounts: ActorRef[ShardEnvelope[AccountMessage]] = system.spawn(accounts, "account")
 
     async def start(self, name: str) -> None:
         """Start a node."""
@@ -72,8 +73,8 @@ class Shop:
     async def balance(self, user: str) -> int:
         return await self.system.ask(self.accounts, lambda r: ShardEnvelope(user, GetBalance(r)), timeout=TIMEOUT)
 
-    async def items(self, user: str) -> tuple[str, ...]:
-        return await self.system.ask(self.carts, lambda r: ShardEnvelope(user, ViewCart(r)), timeout=TIMEOUT)
+    def cart(self, user: str) -> Cart:
+        return self.system.entity(Cart, user, call_timeout=TIMEOUT)
 
     async def coins(self) -> int:
         """The number of coins in all accounts."""
@@ -96,16 +97,9 @@ class Shop:
 
     async def wait_for_passivation(self, user: str) -> None:
         """Wait until the loyalty entity of a user is passivated."""
-        ended = anyio.Event()
-
-        def watch(ctx: ActorContext[None]) -> Behavior[None]:
-            ctx.watch(self.system.entity_ref("loyalty", user))
-            return Behaviors.receive(lambda ctx, message: None, lambda ctx, signal: ended.set())
-
         with anyio.fail_after(TIMEOUT):
-            watcher = self.system.spawn(Behaviors.setup(watch))
-            await ended.wait()
-            await self.system.stop(watcher)
+            watcher = await self.system.start(Watcher, user)
+            await self.system.wait_stopped(watcher)
 
     async def node_of(self, user: str) -> str:
         """The node with the account of a user."""
@@ -120,10 +114,10 @@ async def open_shop(shop: Shop) -> None:
     for user in USERS:
         await shop.deposit(user, 100)
     await shop.wait_for_hosts(NODES)
-    shop.carts.tell(ShardEnvelope("user-1", AddItem("book")))
-    shop.carts.tell(ShardEnvelope("user-1", AddItem("pen")))
+    await shop.cart("user-1").add("book")
+    await shop.cart("user-1").add("pen")
     print(f"{len(USERS)} accounts on {len(NODES)} nodes, with {await shop.coins()} coins")
-    print(f"The cart of user-1: {', '.join(await shop.items('user-1'))}")
+    print(f"The cart of user-1: {', '.join(await shop.cart('user-1').items())}")
 
 
 async def restart_all(shop: Shop) -> None:
@@ -158,27 +152,25 @@ async def kill_one(shop: Shop) -> None:
     print("\n── The node with the account of user-1 is killed ──")
     coins = await shop.coins()
     for user in USERS:
-        shop.carts.tell(ShardEnvelope(user, AddItem("stamp")))
-        await shop.items(user)
+        await shop.cart(user).add("stamp")
     lost = await shop.node_of("user-1")
     shop.processes[lost].kill()
     await shop.wait_for_hosts([name for name in NODES if name != lost])
     await shop.wait_for_restart(lost)
     print("Its accounts run on the other two nodes again, without a new message")
     print(f"Coins that were lost: {coins - await shop.coins()}")
-    print(f"Carts that were lost: {sum(['stamp' not in await shop.items(user) for user in USERS])}")
+    print(f"Carts that were lost: {sum(['stamp' not in await shop.cart(user).items() for user in USERS])}")
 
 
 async def use_client(shop: Shop) -> None:
     print("\n── A client, over TCP ──")
     async with ClusterClient(system_name=SYSTEM, store=shop.folder / STATE) as client:
-        points: ActorRef[LoyaltyMessage] = client.entity_ref("loyalty", "user-1")
-        points.tell(AddPoints(100))
-        points.tell(AddPoints(50))
-        ask = partial(client.ask, points, GetPoints, timeout=TIMEOUT)
-        print(f"user-1 has {await ask()} points")
+        loyalty = client.entity(Loyalty, "user-1", call_timeout=TIMEOUT)
+        await loyalty.earn(100)
+        await loyalty.earn(50)
+        print(f"user-1 has {await loyalty.points()} points")
         await shop.wait_for_passivation("user-1")
-        print(f"After a second without messages, they are passivated. user-1 still has {await ask()} points")
+        print(f"After a second without calls, they are passivated. user-1 still has {await loyalty.points()} points")
 
 
 async def main(folder: Path) -> None:

@@ -13,16 +13,16 @@ from pathlib import Path
 import anyio
 
 from casty_trio import Behaviors, ClusteredActorSystem, shutdown_on_signals
-from examples.shop.entities import NUM_SHARDS, ROLE, SETTINGS, STATE, SYSTEM, account, cart, loyalties
+from examples.shop.entities import NUM_SHARDS, ROLE, SETTINGS, STATE, SYSTEM, Cart, Loyalty, account
 
 
 async def main(name: str, folder: Path) -> None:
     system = ClusteredActorSystem(SYSTEM, node_id=name, roles={ROLE}, settings=SETTINGS, store=folder / STATE)
     async with system, shutdown_on_signals(system):
-        system.spawn(Behaviors.sharded(cart, num_shards=NUM_SHARDS, role=ROLE), "cart")
+        system.serve(Cart)
+        system.serve(Loyalty)
         accounts = Behaviors.sharded(account, num_shards=NUM_SHARDS, role=ROLE, remember_entities=True)
         system.spawn(accounts, "account")
-        system.spawn(loyalties(), "loyalty")
         await anyio.sleep_forever()
 
 

@@ -11,18 +11,18 @@ from pathlib import Path
 
 import anyio
 
-from casty_trio import ActorRef, ClusterClient, tls
+from casty_trio import ClusterClient, tls
 from casty_trio.errors import HandshakeError
-from examples.vault.messages import SHARD_TYPE, SYSTEM, BoxMessage, Lock, Look
+from examples.vault.box import SYSTEM, Box
 
 
 async def main(folder: Path, name: str, port: int, thing: str) -> None:
     config = tls.Config.from_paths(folder / f"{name}.pem", folder / "ca.pem", folder / f"{name}.key")
     try:
         async with ClusterClient([("127.0.0.1", port)], SYSTEM, tls=config) as client:
-            box: ActorRef[BoxMessage] = client.entity_ref(SHARD_TYPE, name)
-            box.tell(Lock(thing))
-            things = await client.ask(box, Look)
+            box = client.entity(Box, name)
+            await box.lock(thing)
+            things = await box.look()
             print(f"In the box of {name}: {' and '.join(things)}")
     except HandshakeError as error:
         print(f"{name} is refused: {error}")

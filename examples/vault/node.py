@@ -13,31 +13,15 @@ from pathlib import Path
 
 import anyio
 
-from casty_trio import ActorContext, Behavior, Behaviors, ClusteredActorSystem, tls
-from examples.vault.messages import SHARD_TYPE, SYSTEM, BoxMessage, Lock, Look
-
-Things = tuple[str, ...]
-
-
-def box(owner: str) -> Behavior[BoxMessage]:
-    """A box. Its state is a tuple of things."""
-
-    def on_command(ctx: ActorContext[BoxMessage], things: Things, message: BoxMessage) -> Things | Behavior[BoxMessage]:
-        match message:
-            case Lock(thing):
-                return (*things, thing)
-            case Look(reply_to):
-                reply_to.tell(list(things))
-                return Behaviors.same()
-
-    return Behaviors.durable_state(initial_state=(), on_command=on_command)
+from casty_trio import ClusteredActorSystem, tls
+from examples.vault.box import SYSTEM, Box
 
 
 async def main(folder: Path, port: int) -> None:
     config = tls.Config.from_paths(folder / "node-1.pem", folder / "ca.pem", folder / "node-1.key")
     with anyio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
         async with ClusteredActorSystem(SYSTEM, port=port, tls=config, store=folder / "vault.db") as system:
-            system.spawn(Behaviors.sharded(box), SHARD_TYPE)
+            system.serve(Box)
             print(system.address.port, flush=True)
             await anext(signals)
             access = (await system.inspector.network()).access

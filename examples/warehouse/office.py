@@ -1,4 +1,4 @@
-"""The node that sends messages to actors of the warehouse, and watches them. From the root of the checkout:
+"""The node that calls the actors of the warehouse, and watches them. From the root of the checkout:
 
 python -m examples.warehouse.office FOLDER PORT
 """
@@ -12,48 +12,50 @@ from pathlib import Path
 
 import anyio
 
-from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem, Terminated, tls
+from casty_trio import Actor, Call, ClusteredActorSystem, Terminated, tls
 from casty_trio.errors import NodeGoneError, UnknownActorError
 from casty_trio.settings import LinkSettings
-from examples.warehouse.messages import SYSTEM, Close, Count, Deliver, StockMessage
+from examples.warehouse.stock import SYSTEM, Stock
 
 
-def watch(ref: ActorRef[StockMessage], ended: anyio.Event) -> Behavior[str]:
-    """Print how a local or remote actor ends."""
+class Watcher(Actor):
+    """Prints how a stock ends, and then stops."""
 
-    def setup(ctx: ActorContext[str]) -> Behavior[str]:
-        ctx.watch(ref)
-        return Behaviors.receive(lambda ctx, message: None, on_signal=on_signal)
+    def __init__(self, stock: Stock) -> None:
+        self.ctx.watch(stock)
 
-    def on_signal(ctx: ActorContext[str], signal: Terminated) -> None:
-        node_is_gone = isinstance(signal.failure, NodeGoneError)
-        print(f"{ref.path}: its node is gone" if node_is_gone else f"{ref.path} has stopped", flush=True)
-        ended.set()
-
-    return Behaviors.setup(setup)
+    async def on_terminated(self, signal: Terminated) -> None:
+        if isinstance(signal.failure, NodeGoneError):
+            print(f"{signal.ref.path}: its node is gone", flush=True)
+        else:
+            print(f"{signal.ref.path} has stopped", flush=True)
+        self.ctx.stop(self)
 
 
 async def main(folder: Path, port: int) -> None:
     config = tls.Config.from_paths(folder / "office.pem", folder / "ca.pem", folder / "office.key")
     link = LinkSettings(gone_after=1.0)  # seconds until a node that cannot be reached counts as gone
-    async with ClusteredActorSystem(SYSTEM, "127.0.0.1", 0, "office", tls=config, settings=link) as system:
-        stock: ActorRef[StockMessage] = system.resolve(f"casty://{SYSTEM}@127.0.0.1:{port}/stock")
-        guard: ActorRef[StockMessage] = system.resolve(f"casty://{SYSTEM}@127.0.0.1:{port}/guard")
-        closed, lost = anyio.Event(), anyio.Event()
-        system.spawn(watch(stock, closed))
-        system.spawn(watch(guard, lost))
-        stock.tell(Deliver("a crate of oranges"))
-        await stock.send(Deliver("a barrel of tea"))
-        count = await system.ask(stock, Count)
-        print(f"{count} things in stock")
-        stock.tell(Close())
-        await closed.wait()
+    system = ClusteredActorSystem(SYSTEM, node_id="office", tls=config, settings=link, messages=[Call[Stock]])
+    async with system:
+        warehouse = f"casty://{SYSTEM}@127.0.0.1:{port}"
+        hall = system.proxy(Stock, system.resolve(f"{warehouse}/hall"))
+        cellar = system.proxy(Stock, system.resolve(f"{warehouse}/cellar"))
+        hall_watcher = await system.start(Watcher, hall)
+        cellar_watcher = await system.start(Watcher, cellar)
+
+        system.tell(hall.deliver, "a crate of oranges")
+        await hall.deliver("a barrel of tea")
+        print(f"{await hall.count()} things in the hall")
+
+        await hall.close()
+        await system.wait_stopped(hall_watcher)
         try:
-            await system.ask(stock, Count)
+            await hall.count()
         except UnknownActorError as error:
-            print(f"The stock cannot be counted: {error}")
-        print("The guard is awake", flush=True)
-        await lost.wait()
+            print(f"The hall cannot be counted: {error}")
+
+        print("The cellar is still open", flush=True)  # at this line, run.py kills the warehouse
+        await system.wait_stopped(cellar_watcher)
 
 
 if __name__ == "__main__":

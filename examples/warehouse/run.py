@@ -35,7 +35,7 @@ def run(folder: Path) -> None:
                 assert office.stdout is not None
                 for line in office.stdout:
                     print(line, end="")
-                    if "awake" in line:
+                    if "still open" in line:
                         warehouse.kill()
         finally:
             warehouse.kill()

@@ -1,4 +1,4 @@
-"""The node with the stock and a guard. It runs until it is killed. From the root of the checkout:
+"""The node with two stocks, in the hall and in the cellar. It runs until it is killed. From the root of the checkout:
 
 python -m examples.warehouse.warehouse FOLDER [port]
 """
@@ -11,29 +11,15 @@ from pathlib import Path
 
 import anyio
 
-from casty_trio import ActorContext, Behavior, Behaviors, ClusteredActorSystem, tls
-from examples.warehouse.messages import SYSTEM, Close, Count, Deliver, StockMessage
-
-
-def stock(things: tuple[str, ...] = ()) -> Behavior[StockMessage]:
-    def receive(ctx: ActorContext[StockMessage], message: StockMessage) -> Behavior[StockMessage]:
-        match message:
-            case Deliver(thing):
-                return stock((*things, thing))
-            case Count(reply_to):
-                reply_to.tell(len(things))
-                return Behaviors.same()
-            case Close():
-                return Behaviors.stopped()
-
-    return Behaviors.receive(receive)
+from casty_trio import Call, ClusteredActorSystem, tls
+from examples.warehouse.stock import SYSTEM, Stock
 
 
 async def main(folder: Path, port: int) -> None:
     config = tls.Config.from_paths(folder / "warehouse.pem", folder / "ca.pem", folder / "warehouse.key")
-    async with ClusteredActorSystem(SYSTEM, "127.0.0.1", port, "warehouse", tls=config, messages=[StockMessage]) as system:
-        system.spawn(stock(), "stock")
-        system.spawn(stock(), "guard")
+    async with ClusteredActorSystem(SYSTEM, "127.0.0.1", port, "warehouse", tls=config, messages=[Call[Stock]]) as system:
+        await system.start(Stock, name="hall")
+        await system.start(Stock, name="cellar")
         print(system.address.port, flush=True)
         await anyio.sleep_forever()
 

@@ -101,16 +101,14 @@ async def test_table_of_totals_counts_each_event_once(autojump_clock: MockClock)
 
 def test_users_of_a_node_that_has_joined_again_are_online() -> None:
     async def scenario(sim: Simulation) -> None:
-        async with cluster(sim, "n1", "n2", "n3", on_downed="rejoin") as nodes, trio.open_nursery() as nursery:
+        async with cluster(sim, "n1", "n2", "n3", on_downed="rejoin") as nodes:
             await nodes.form("n1", "n2", "n3")
-            online = [online_users.OnlineUsers(system) for system in nodes.systems.values()]
+            online = [await system.start(online_users.OnlineUsers, system) for system in nodes.systems.values()]
             for each, name in zip(online, ("ann", "bob", "eve"), strict=True):
-                nursery.start_soon(each.follow_members)
                 await each.connected(name)
             nodes.systems["n1"].down("n3")
             await trio.sleep(30)
-            assert [each.everywhere() for each in online] == [{"ann", "bob", "eve"}] * 3
-            nursery.cancel_scope.cancel()
+            assert [await each.everywhere() for each in online] == [{"ann", "bob", "eve"}] * 3
 
     run(scenario)
 
