@@ -14,8 +14,9 @@ from typing import Any, Final
 from anyio.lowlevel import checkpoint
 
 from casty_trio._actors.asks.ask import budget_of
+from casty_trio._actors.asks.reply_slot import ReplySlot
 from casty_trio._actors.objects.stream_reader import READER_PATH
-from casty_trio._actors.refs import ReplySlot, WatchableRef, Watcher
+from casty_trio._actors.refs import WatchableRef, Watcher
 from casty_trio._actors.runtime import ActorRuntime
 from casty_trio._base.deadlines import ScheduledCall
 from casty_trio._base.errors import LinkClosedError, LinkFullError
@@ -146,7 +147,7 @@ class ConnectedClient(RemoteWatches):
 
     Attributes:
         connections: the last one is used for messages to the client. There are two if its contact is a node to which it
-            already had a direct stream.
+            already had a direct connection.
         absence: ends the watches soon, while there is no connection.
     """
 
@@ -204,7 +205,7 @@ class ClientGateway:
         """Use the new connection of a client for messages, and for the watches of its actors."""
         uid = connection.link.peer.uid
         client = self.clients.setdefault(uid, ConnectedClient())
-        # If the last one is a direct stream which the client still has, a new one goes before it: see `Offer`.
+        # If the last one is a direct connection which the client still has, a new one goes before it: see `Offer`.
         client.connections.insert(-1 if connection.link.peer.dial else len(client.connections), connection)
         if client.absence is not None:
             client.absence.close()
