@@ -1,4 +1,4 @@
-"""The events of systems and clients to which programs can subscribe.
+"""The events of systems and clients to which programs can subscribe, and the state of the cluster that they contain.
 
 ``system.events(DeadLetter)`` iterates over the events of a class and its subclasses, and ``system.event_stream`` sends them
 to actors. The base classes `ClusterEvent`, `MemberEvent` and `ClientEvent` select a whole group.
@@ -43,10 +43,12 @@ from casty_trio._base.interfaces.events import (
     StateRecoveryFailed,
     StoreAvailable,
     StoreUnavailable,
+    TopologySnapshot,
     UnhandledMessage,
     UnreachableMember,
 )
 from casty_trio._base.interfaces.lease import LeaseAcquired, LeaseFailed, LeaseLost
+from casty_trio._base.interfaces.member import Member, MemberStatus
 
 __all__ = [
     "ActorFailed",
@@ -74,12 +76,14 @@ __all__ = [
     "LinkLost",
     "LoopBlocked",
     "MailboxHighWater",
+    "Member",
     "MemberDowned",
     "MemberEvent",
     "MemberExited",
     "MemberJoined",
     "MemberLeft",
     "MemberRemoved",
+    "MemberStatus",
     "MemberUp",
     "MemberWeaklyUp",
     "MessageDropped",
@@ -90,6 +94,7 @@ __all__ = [
     "StateRecoveryFailed",
     "StoreAvailable",
     "StoreUnavailable",
+    "TopologySnapshot",
     "UnhandledMessage",
     "UnreachableMember",
 ]

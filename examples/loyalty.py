@@ -23,6 +23,7 @@ class Customer(Actor):
 
 
 async def main() -> None:
+    # "loyalty" is the name of the cluster. The second node joins it through the first one.
     async with (
         ClusteredActorSystem("loyalty") as first,
         ClusteredActorSystem("loyalty", seed_nodes=[first.address]) as second,
@@ -30,7 +31,7 @@ async def main() -> None:
         # Each customer starts at its first call, on one of the two nodes.
         for node in (first, second):
             node.spawn(Behaviors.sharded(Customer))
-        await second.wait_for(2)
+        await second.wait_for(2)  # until both nodes are members
 
         async with ClusterClient([first.address], "loyalty") as client:
             # A proxy has the methods of its class, so mypy and pyright check these calls.

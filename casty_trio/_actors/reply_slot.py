@@ -6,35 +6,39 @@ Each process that an ask passes has its own slot. The subclass depends on where 
 | --- | --- | --- |
 | `AskSlot` (`_actors.asks.ask`) | a task of this process | wakes that task |
 | `RemoteReplyRef` (`_cluster.remote.connection`) | at the other end of a node's connection | is written to the connection |
-| `NodeAsk` (`_client.incoming`) | on a node, and this process is a client | bypasses the slot, which only reports errors |
+| `NodeAsk` (`_client.incoming`) | on a node, and this process is a client | usually bypasses the slot, which sends errors |
 
-The slot owns its fields. Each has a value from the construction: the subclass sets ``deadline``, and the others start with
-the value in the class body. Any part may read a field. To change one, a part calls the method that names the event:
+The slot owns its fields, and its constructor gives each a value. Any part may read a field. To change one, a part calls
+the method that names the event. The *carrier* is the part that tracks an open ask, such as its connection.
 
 | Field | Method | Caller | When |
 | --- | --- | --- | --- |
 | ``closed``, ``deadline`` | `tell`, `fail`, and the subclass | any part | the ask ends |
 | ``watched`` | the constructor | the asker | |
-| ``may_call`` | (1), `RemoteReplyRef.end_routing` | the sender | it is true only while the sender routes the message |
+| ``may_call`` | (1); the constructor and `end_routing` of `RemoteReplyRef` | the sender | before and after the routing |
 | | `require_mailbox` | sharding | a shard is about to move |
 | ``callee``, ``called_with`` | (2) | `LocalRef.deliver` | the routing ends at an idle actor |
-| ``held_by`` | `on_queued`, `on_stashed` | mailbox, pool, stash | the message starts to wait for an actor |
+| ``called_with`` | `RemoteReplyRef.end_routing` | the sender | the handler gets the message |
+| ``held_by`` | `on_queued`, `on_stashed` | refs, cell, pool, stash | the message starts to wait for an actor |
 | | (3), `on_taken` | `Dispatcher`, durable actor | the message becomes the current one |
 | ``kept_for`` | `on_buffered` | sharding | the message enters or leaves a routing buffer |
-| ``carrier`` | `report_end_to`, `forget_carrier` | the carrier | it starts or stops to track the ask |
+| ``carrier`` | `report_end_to`, `forget_carrier` | the carrier, stash | it starts or stops to track the ask |
 | ``carrier``, ``wire_number`` | `on_sent` | `Peer`, `PeerConnection` | the message is encoded for another process |
 | ``reported`` | `on_delay` | the connection | the other end reports why the reply is late |
-| ``key`` | `on_key_read`, `release_key` | the asked actor | it unwraps the message, or refuses it without an effect |
-| ``sent`` | `on_sent_to_owner`, `allow_repetition` | sharding, durable actor | a retry becomes possible |
-| ``repeated``, ``given_id`` | `on_repeated`, `keep_id` | sharding, `Peer` | a retry is planned, or the connection is lost |
-| | `RemoteReplyRef.on_entity_frame` | sharding | the ask arrives, perhaps as a retry |
+| ``key`` | `on_key_read` | `Dispatcher`, `AdapterRef` | it unwraps the message |
+| | `release_key` | durable entity | it refuses the call, or the call may be tried again |
+| ``sent`` | `on_sent_to_owner` | sharding | the message goes to the node of its entity |
+| ``sent``, ``given_id`` | `allow_repetition` | sharding, durable actor | a retry on the asker's node becomes safe |
+| ``given_id`` | `keep_id` | sharding, `Peer`, `NodeAsk` | the id has to outlast its connection |
+| ``repeated``, ``carrier`` | `on_repeated` | sharding | a retry is scheduled |
+| ``repeated``, ``given_id`` | the constructor of `RemoteReplyRef` | the connection | the ask arrives, perhaps as a retry |
 | ``is_urgent`` | `on_urgent` | `CircularAskDetector` | the move of a shard waits for the reply |
 
-Three assignments are inlined, because each ask of an idle actor runs them, and such an ask has only 18 Python calls in all.
+Three changes are plain assignments, because each local ask makes them, and such an ask has only 18 Python calls in all.
 They are in (1) `ActorRuntime.ask`, (2) `LocalRef.deliver` and (3) `Dispatcher.open_ask`. A test refuses any other.
 
-When the ask ends, the subclass clears ``callee``, ``called_with``, ``held_by`` and ``sent``, and notifies the carrier. The
-heap of deadlines may keep a closed slot for a while, and the slot must not keep actors and messages alive.
+When an `AskSlot` or a `RemoteReplyRef` ends, it clears ``callee``, ``called_with``, ``held_by`` and ``sent``, and notifies
+the carrier. The heap of deadlines may keep a closed slot for a while, and the slot must not keep actors and messages alive.
 """
 
 from __future__ import annotations
@@ -66,48 +70,64 @@ def format_ask_id(ask_id: AskId) -> str:
 class ReplySlot(ActorRef[Any]):
     """The reply ref of an ask. It travels with the message, so any part that cannot deliver the message fails the ask."""
 
-    # This class has no `__slots__`, because they rule out values in the class body. With these values, an ask pays only for
-    # the fields that it uses.
-
+    __slots__ = (
+        "called_with",
+        "callee",
+        "carrier",
+        "closed",
+        "deadline",
+        "given_id",
+        "held_by",
+        "is_urgent",
+        "kept_for",
+        "key",
+        "may_call",
+        "repeated",
+        "reported",
+        "sent",
+        "watched",
+        "wire_number",
+    )
     sees_reply: ClassVar[bool] = True
     """Whether the reply passes through this object, and closes it."""
 
-    deadline: float
-    """When the ask times out, in scheduler time."""
-    closed: bool = False
-    """Whether the ask is over: it has a reply, has failed or timed out, or its caller was cancelled."""
-    watched: bool = False
-    """Whether the ask fails when the actor that has handled its message ends without a reply (``watch=True``)."""
+    def __init__(self, deadline: float) -> None:
+        self.deadline: float = deadline
+        """When the ask times out, in scheduler time."""
+        self.closed: bool = False
+        """Whether the ask is over: it has a reply, has failed or timed out, or its caller was cancelled."""
+        self.watched: bool = False
+        """Whether the ask fails when the actor that has handled its message ends without a reply (``watch=True``)."""
 
-    may_call: bool = False
-    """Whether `AskableRef.deliver` may set `callee` if the actor is idle, instead of using the mailbox."""
-    callee: Callee | None = None
-    """The idle actor that has to handle `called_with`. The sender calls its handler only after the routing, because a
-    handler may change the parts that route messages."""
-    called_with: object = None
-    """The message that the callee gets. The routing may have copied or unwrapped the sender's message."""
+        self.may_call: bool = False
+        """Whether `AskableRef.deliver` may set `callee` if the actor is idle, instead of using the mailbox."""
+        self.callee: Callee | None = None
+        """The idle actor that has to handle `called_with`. The sender calls its handler only after the routing, because
+        a handler may change the parts that route messages."""
+        self.called_with: object = None
+        """The message that the callee gets. The routing may have copied or unwrapped the sender's message."""
 
-    held_by: object = None
-    """The ref in whose mailbox or stash the message waits, or the `CurrentMessage` of the actor that has taken it out."""
-    kept_for: BufferReason | None = None
-    """Returns why the message waits in a routing buffer; None if it is in none. See `_actors.asks.timeout_explainer`."""
-    carrier: Carrier | None = None
-    """The part that is notified when the ask is over, such as the connection that it was sent on."""
-    wire_number: int = 0
-    """The number of the ask on the connection of the carrier."""
-    reported: Delay | None = None
-    """The reason for the missing reply, as the node with the message has reported it."""
-    is_urgent: bool = False
-    """Whether the move of a shard waits for the reply. See `_cluster.sharding.entities.move_preparation`."""
+        self.held_by: object = None
+        """The ref in whose mailbox or stash the message waits, or the `CurrentMessage` of the actor that has taken it out."""
+        self.kept_for: BufferReason | None = None
+        """Returns why the message waits in a routing buffer; None if it is in none. See `TimeoutExplainer`."""
+        self.carrier: Carrier | None = None
+        """The part that is notified when the ask is over, such as the connection that it was sent on."""
+        self.wire_number: int = 0
+        """The number of the ask on the connection of the carrier."""
+        self.reported: Delay | None = None
+        """The reason for the missing reply, as the node with the message has reported it."""
+        self.is_urgent: bool = False
+        """Whether the move of a shard waits for the reply. See `_cluster.sharding.entities.move_preparation`."""
 
-    key: AskKey | None = None
-    """The idempotency key, from the time when the asked actor has opened the `KeyedMessage`."""
-    sent: SentAsk | None = None
-    """The message of an ask of an entity, kept for a retry."""
-    repeated: int = 0
-    """The number of retries by this node, plus one if the ask arrived as a retry. Above 0, it may have been handled."""
-    given_id: AskId | None = None
-    """The value of `ask_id`, if this node has set one."""
+        self.key: AskKey | None = None
+        """The idempotency key, from the time when the asked actor has opened the `KeyedMessage`."""
+        self.sent: SentAsk | None = None
+        """The message of an ask of an entity, kept for a retry."""
+        self.repeated: int = 0
+        """The number of retries by this node, plus one if the ask arrived as a retry. Above 0, it may have been handled."""
+        self.given_id: AskId | None = None
+        """The value of `ask_id`, if this node has set one."""
 
     @property
     @abstractmethod
@@ -197,7 +217,7 @@ class ReplySlot(ActorRef[Any]):
         """
 
     def keep_id(self, first_id: AskId) -> None:
-        """Keep the current `ask_id` for all retries. If there is none, keep the id under which the owner got the ask."""
+        """Keep the current `ask_id` for all retries. If the ask has none yet, it gets ``first_id``."""
         self.given_id = self.ask_id or first_id
 
     def on_repeated(self) -> None:
@@ -232,10 +252,10 @@ class ReplySlot(ActorRef[Any]):
 
 
 class Callee(Protocol):
-    """An idle actor whose handler can run in the task of an asker; implemented by `ActorCell`."""
+    """An idle actor whose handler can run in the task that has routed an ask; implemented by `ActorCell`."""
 
     def handle_directly(self, message: object, slot: ReplySlot) -> bool:
-        """Run the actor's handler for the message of this ask in the asker's task, without the mailbox.
+        """Run the actor's handler for the message of this ask in the calling task, without the mailbox.
 
         Returns False if work on the message remains, for example because the handler is async or has stashed it.
         """

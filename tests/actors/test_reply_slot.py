@@ -1,18 +1,20 @@
 """A reply slot owns its fields; see the table in ``casty_trio/_actors/reply_slot.py``."""
 
 import ast
-import inspect
 import re
 from pathlib import Path
 
 import pytest
 
 import casty_trio
+from casty_trio import ActorSystem
 from casty_trio._actors import reply_slot
+from casty_trio._actors.asks.ask import AskSlot
 from casty_trio._actors.reply_slot import ReplySlot
+from tests.helpers.internals import runtime_of
 
 PACKAGE = Path(casty_trio.__file__).parent
-FIELDS = sorted(set(inspect.get_annotations(ReplySlot)) - {"sees_reply"})
+FIELDS = ReplySlot.__slots__
 
 GENERAL_NAMES = {"closed", "deadline", "key", "repeated", "sent"}
 """Other classes have fields with these names, too. For them, only an object whose name ends with ``slot`` counts."""
@@ -35,8 +37,13 @@ def test_only_the_inlined_assignments_change_a_field_from_outside() -> None:
     }
 
 
-def test_each_field_but_the_deadline_has_a_default() -> None:
-    assert [field for field in FIELDS if not hasattr(ReplySlot, field)] == ["deadline"]
+@pytest.mark.anyio
+async def test_inlined_constructor_of_an_ask_sets_the_same_values_as_its_base() -> None:
+    async with ActorSystem() as system:
+        slot = AskSlot(runtime_of(system), system.dead_letters, timeout=3.0, now=2.0)
+        inlined = {field: getattr(slot, field) for field in FIELDS}
+        ReplySlot.__init__(slot, deadline=5.0)
+        assert {field: getattr(slot, field) for field in FIELDS} == inlined
 
 
 @pytest.mark.parametrize("field", FIELDS)

@@ -17,8 +17,7 @@ from casty_trio import ActorRef
 from casty_trio._wire.serialization.types.fingerprints import fingerprint
 from casty_trio._wire.serialization.types.type_inspection import TypeInspector, is_data
 from casty_trio._wire.serialization.types.type_names import wire_name
-from casty_trio.cluster import Member, MemberStatus
-from casty_trio.events import MemberUp
+from casty_trio.events import Member, MemberStatus, MemberUp
 from casty_trio.testing import DeadlockError
 from casty_trio.workflows import WorkflowInfo
 

@@ -8,7 +8,7 @@ import cattrs
 import pytest
 
 from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ShardEnvelope
-from casty_trio.cluster import as_converter
+from casty_trio.actors import as_converter
 from casty_trio.errors import EncodeError, MessageTooLargeError, ReplyDecodeError, RequestRefusedError, SettingsError
 from casty_trio.testing import Simulation, simulate
 from tests.sim.shop import make_client, make_node, small_link

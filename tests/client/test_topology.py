@@ -10,7 +10,7 @@ from casty_trio._base.errors import ProtocolError
 from casty_trio._base.interfaces.member import Member, MemberStatus
 from casty_trio._client.parts import topology_of
 from casty_trio._wire.transport import messages
-from casty_trio.cluster import TopologySnapshot
+from casty_trio.events import TopologySnapshot
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.membership.simulated_clusters import NAME, PORT, cluster
 

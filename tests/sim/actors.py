@@ -17,8 +17,8 @@ from typing import Any, Final
 import trio
 
 from casty_trio import Behaviors, ClusterClient, ClusteredActorSystem, Mailbox, OneForOneStrategy, Passivation
-from casty_trio.cluster import MemberStatus
 from casty_trio.errors import ConnectError, NodeDownedError
+from casty_trio.events import MemberStatus
 from casty_trio.settings import ReceptionistSettings, Settings
 from casty_trio.stores import MemoryStore
 from casty_trio.testing import SimulatedEnv

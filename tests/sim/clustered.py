@@ -10,9 +10,17 @@ from typing import Any
 import trio
 
 from casty_trio import ClusteredActorSystem
-from casty_trio.cluster import MemberStatus
 from casty_trio.errors import NodeDownedError
-from casty_trio.events import ClusterState, Event, MemberDowned, MemberExited, MemberLeft, MemberRemoved, UnreachableMember
+from casty_trio.events import (
+    ClusterState,
+    Event,
+    MemberDowned,
+    MemberExited,
+    MemberLeft,
+    MemberRemoved,
+    MemberStatus,
+    UnreachableMember,
+)
 from casty_trio.testing import Network, SimulatedEnv
 from casty_trio.testing._simulation import NodeProgram
 from tests.helpers.fault_plans.observer import Invariant, Life

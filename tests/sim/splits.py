@@ -25,11 +25,11 @@ from casty_trio.cluster import (
     KeepLease,
     KeepMajority,
     KeepOldest,
-    MemberStatus,
     Situation,
     StaticQuorum,
 )
 from casty_trio.errors import AskError, NodeDownedError
+from casty_trio.events import MemberStatus
 from casty_trio.leases import Lease
 from casty_trio.testing._simulation import NodeProgram, SimulatedEnv
 from tests.helpers.fault_plans.faults import Crash, Isolate, LongPause, Partition, Pause, Restart, Stall

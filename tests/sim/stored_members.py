@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 import trio
 
 from casty_trio import ClusteredActorSystem
-from casty_trio.cluster import MemberStatus
+from casty_trio.events import MemberStatus
 from casty_trio.testing import SimulatedEnv
 from casty_trio.testing._simulation import NodeProgram
 from tests.helpers.fault_plans.faults import Crash, Kill, LongPause, Step

@@ -13,6 +13,7 @@ from contextlib import suppress
 from typing import Any, Final, Protocol, TypeAlias
 
 import anyio
+import msgspec
 from anyio.lowlevel import checkpoint
 from msgspec.structs import replace
 
@@ -77,6 +78,25 @@ TIMEOUT_MARGIN: Final = 0.05
 """An ask that is cancelled within this many seconds of its deadline counts as timed out. This allows for network jitter."""
 
 
+class AskDetails(msgspec.Struct, frozen=True):
+    """The facts about an ask that only the frames for entities have.
+
+    Attributes:
+        ask_id: the id from the first attempt, if another node than the sender has started the ask.
+        is_retry: whether an earlier attempt may have been handled.
+        is_nested: whether an actor of a node has made the ask.
+        can_be_resent: whether the sender still has the message. It has not after the hand-off of a shard.
+    """
+
+    ask_id: AskId | None = None
+    is_retry: bool = False
+    is_nested: bool = False
+    can_be_resent: bool = False
+
+
+NO_DETAILS: Final = AskDetails()
+
+
 class RemoteReplyRef(ReplySlot):
     """The reply ref of an ask that has come in over a connection.
 
@@ -88,17 +108,24 @@ class RemoteReplyRef(ReplySlot):
         deadline: when the ask times out.
         asked: the parts of the path of the asked actor.
         frame: has brought the ask. None for a ref that was passed on in another message, and can only reply.
+        details: of an ask of an entity.
 
     Attributes:
         is_stream: whether the ask is the call of a generator.
         is_returnable: whether the other end can send the message again, because no actor has seen it.
     """
 
-    is_stream: bool = False
-    is_returnable: bool = False
-    _is_nested: bool = False
-    _secret: int = 0  # the number in `address`, drawn on first use
-    _outcome: str = "lost"  # for the metrics
+    __slots__ = (
+        "__weakref__",
+        "_asked",
+        "_is_nested",
+        "_outcome",
+        "_secret",
+        "connection",
+        "is_returnable",
+        "is_stream",
+        "number",
+    )
 
     def __init__(
         self,
@@ -107,15 +134,25 @@ class RemoteReplyRef(ReplySlot):
         deadline: float,
         asked: tuple[str, ...] = (),
         frame: AskFrame | None = None,
+        details: AskDetails = NO_DETAILS,
     ) -> None:
+        super().__init__(deadline)
         self.connection: PeerConnection = connection
         self.number: int = number
-        self.deadline: float = deadline
+        self.is_stream: bool = False
+        self.given_id = details.ask_id
+        self.repeated = int(details.is_retry)
+        self._is_nested = details.is_nested
         self._asked = asked
+        self._secret = 0  # the number in `address`, drawn on first use
+        self._outcome = "lost"  # for the metrics
         if frame is not None:
-            self.watched: bool = frame.watch
-            self.may_call: bool = True
+            self.watched = frame.watch
+            self.may_call = True
             self.is_stream = frame.budget is None and getattr(frame, "name", "").endswith(STREAM_CALL)
+
+        # A client gets only its streams back. Its other asks are short, and must keep their place among its tells.
+        self.is_returnable: bool = details.can_be_resent and (connection.peer is not None or self.is_stream)
 
     @property
     def address(self) -> ActorAddress:
@@ -140,19 +177,12 @@ class RemoteReplyRef(ReplySlot):
         receiver = 0 if connection.peer is None else connection.runtime.uid  # a node numbers its asks for each other node
         return self.given_id or (connection.link.peer.uid, receiver, self.number)
 
-    def on_entity_frame(self, *, ask_id: AskId | None, is_retry: bool, is_nested: bool, is_returnable: bool) -> None:
-        """Record the details that only the frame of an ask of an entity has."""
-        self.given_id: AskId | None = ask_id
-        self.repeated: int = int(is_retry)
-        self._is_nested = is_nested
-        self.is_returnable = is_returnable
-
     def end_routing(self) -> None:
         """Run the handler now if the routing has ended at an idle actor. From now on, the message needs a mailbox."""
         self.may_call = False
         if self.callee is not None:
             message = self.called_with
-            self.called_with: object = None  # the ask may stay open for long, and must not keep its message
+            self.called_with = None  # the ask may stay open for long, and must not keep its message
             self.callee.handle_directly(message, self)
 
     def on_stashed(self, ref: ActorRef[Any]) -> None:
@@ -231,7 +261,7 @@ class RemoteReplyRef(ReplySlot):
 
     def on_delay(self, delay: Delay) -> None:
         """Relay to the asker why the reply is late, as reported by the node to which this one has forwarded the ask."""
-        self.reported: Delay | None = delay
+        self.reported = delay
         self.connection.report_delay(self.number, delay)
 
     def end(self) -> None:
@@ -248,7 +278,7 @@ class RemoteReplyRef(ReplySlot):
         return messages.pack_reply(self.number, name, body)
 
     def _close(self) -> None:
-        self.closed: bool = True
+        self.closed = True
         self.held_by = self.callee = self.called_with = self.sent = None
 
         # A ref that was passed on in another message is not the connection's entry for its number, and is not counted.
@@ -423,13 +453,16 @@ class PeerConnection:
 
     # --- Asks of the other end ----------------------------------------------------------------------------------------
 
-    def accept_ask(self, frame: AskFrame, *asked: str, is_query: bool = False) -> RemoteReplyRef:
+    def accept_ask(
+        self, frame: AskFrame, *asked: str, is_query: bool = False, details: AskDetails = NO_DETAILS
+    ) -> RemoteReplyRef:
         """Register an ask that was received on this connection, start its timeout, and return its reply ref.
 
         Parameters:
             frame: contains the message.
             asked: the path of the asked actor, or its parts.
             is_query: whether the message is a `ShardQuery`.
+            details: of an ask of an entity.
 
         Raises:
             ProtocolError: number or budget are invalid, or the number is in use.
@@ -461,7 +494,7 @@ class PeerConnection:
             self._admission.ask_refused(self.link.peer_name)
             raise OverloadedError(text)  # not in a variable: the cycle with its traceback would keep the received bytes
 
-        slot = RemoteReplyRef(self, number, deadline, asked, frame)
+        slot = RemoteReplyRef(self, number, deadline, asked, frame, details)
         self.incoming_asks[number] = slot
         self._accepted_ask = slot
         if is_query:

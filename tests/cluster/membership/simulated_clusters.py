@@ -10,7 +10,7 @@ import trio
 
 from casty_trio import ClusteredActorSystem
 from casty_trio.actors import Env
-from casty_trio.cluster import MemberStatus
+from casty_trio.events import MemberStatus
 from casty_trio.testing import Conditions, Simulation, simulate
 from tests.helpers.internals import runtime_of
 

@@ -8,7 +8,6 @@ import pytest
 import trio
 
 from casty_trio import Behaviors, ClusteredActorSystem
-from casty_trio.cluster import MemberStatus
 from casty_trio.errors import SettingsError, SystemClosedError, UsageError
 from casty_trio.events import (
     ClusterEvent,
@@ -23,6 +22,7 @@ from casty_trio.events import (
     MemberJoined,
     MemberLeft,
     MemberRemoved,
+    MemberStatus,
     MemberUp,
     ReachableMember,
     UnreachableMember,

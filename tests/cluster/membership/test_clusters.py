@@ -12,9 +12,8 @@ import trio.testing
 
 from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem
 from casty_trio._cluster.membership.failure_detector import FailureDetector
-from casty_trio.cluster import MemberStatus
 from casty_trio.errors import NodeDownedError, SystemClosedError, WaitTimeoutError
-from casty_trio.events import ClusterState
+from casty_trio.events import ClusterState, MemberStatus
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Conditions, Simulation
 from tests.cluster.membership.simulated_clusters import PORT, cluster, run

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from casty_trio.cluster import MemberStatus
+from casty_trio.events import MemberStatus
 from tests.cluster.membership import convergence, detector_figures
 from tests.cluster.membership.convergence import END, FAULTS, PAGE, START, measure
 from tests.cluster.membership.member_model import MemberCluster

@@ -10,9 +10,8 @@ import anyio
 import pytest
 
 from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem, Register, ServiceKey, Topic, tls
-from casty_trio.cluster import MemberStatus
 from casty_trio.errors import NodeDownedError
-from casty_trio.events import ClusterState
+from casty_trio.events import ClusterState, MemberStatus
 from casty_trio.settings import ClusterSettings
 from casty_trio.stores import MemoryStore
 from tests.wire.transport.authority import Authority

@@ -26,9 +26,8 @@ from casty_trio._base.interfaces.services import ServiceEntry
 from casty_trio._client.refs import ClientRef
 from casty_trio._wire.transport import messages as listings
 from casty_trio._wire.transport.messages import ServiceRow, ServicesFrame, frames_of
-from casty_trio.cluster import TopologySnapshot
 from casty_trio.errors import RequestRefusedError, SettingsError, SystemClosedError, UnknownActorError
-from casty_trio.events import ClientEvent
+from casty_trio.events import ClientEvent, TopologySnapshot
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Simulation
 from tests.cluster.membership.simulated_clusters import NAME, PORT, Cluster, cluster, run

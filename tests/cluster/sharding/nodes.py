@@ -8,7 +8,8 @@ from typing import Any
 from casty_trio import ClusteredActorSystem
 from casty_trio._actors.behaviors.allocation import AllocationStrategy
 from casty_trio._cluster.sharding.coordinator import ShardCoordinator
-from casty_trio.cluster import LeastShards, Member, MemberStatus
+from casty_trio.cluster import LeastShards
+from casty_trio.events import Member, MemberStatus
 from casty_trio.settings import ShardingSettings
 from tests.sim.shop import Carts
 

@@ -16,7 +16,7 @@ from casty_trio._cluster.sharding import coordinator, region_assignments
 from casty_trio._cluster.sharding.coordinator import ShardCoordinator
 from casty_trio._cluster.sharding.messages import FlushMarker, HandOffComplete, SendToNode
 from casty_trio._cluster.sharding.region_assignments import MessageSource, RegionAssignments
-from casty_trio.cluster import MemberStatus
+from casty_trio.events import MemberStatus
 from tests.cluster.sharding.nodes import make_coordinator, make_member
 
 Message = tuple[int, int]

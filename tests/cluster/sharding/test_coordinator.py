@@ -21,7 +21,8 @@ from casty_trio._cluster.sharding.messages import (
     ShardTypeMessage,
 )
 from casty_trio._wire.transport.messages import pack, unpack
-from casty_trio.cluster import LeastShards, MemberStatus, ShardHost
+from casty_trio.cluster import LeastShards, ShardHost
+from casty_trio.events import MemberStatus
 from tests.cluster.sharding.nodes import make_coordinator, make_member
 
 TERM = (1, 1)

@@ -9,8 +9,8 @@ import trio
 
 from casty_trio import ActorContext, Behavior, Behaviors, Settings, ShardEnvelope
 from casty_trio._cluster.membership.service import ClusterService
-from casty_trio.cluster import MemberStatus
 from casty_trio.errors import NodeDownedError
+from casty_trio.events import MemberStatus
 from casty_trio.settings import ClusterSettings
 from tests.cluster.membership.simulated_clusters import Cluster
 from tests.cluster.sharding.several_nodes import IDS, run_cluster, wait_shards_balanced
