@@ -108,7 +108,7 @@ class ReplySlot(ActorRef[Any]):
         """The message that the callee gets. The routing may have copied or unwrapped the sender's message."""
 
         self.held_by: object = None
-        """The ref in whose mailbox or stash the message waits, or the `CurrentMessage` of the actor that has taken it out."""
+        """The ref in whose mailbox or stash the message waits, or the `CurrentMessage` of the actor that has taken it."""
         self.kept_for: BufferReason | None = None
         """Returns why the message waits in a routing buffer; None if it is in none. See `TimeoutExplainer`."""
         self.carrier: Carrier | None = None

@@ -46,5 +46,10 @@ def test_wire_names_do_not_depend_on_the_first_import(first: str) -> None:
     assert output_of(WIRE_NAMES.format(first=first)) == output_of(WIRE_NAMES.format(first=""))
 
 
+def test_classes_in_events_have_their_public_module_before_the_second_stage() -> None:
+    program = "from casty_trio.events import Member, MemberStatus; print(Member.__module__, MemberStatus.__module__)"
+    assert output_of(program) == {"casty_trio.events"}
+
+
 def test_pytest_plugin_does_not_import_the_package() -> None:
     assert "casty_trio" not in output_of("import sys, _casty_trio_pytest; print(*sys.modules)")
