@@ -6,7 +6,7 @@ Each process that an ask passes has its own slot. The subclass depends on where 
 | --- | --- | --- |
 | `AskSlot` (`_actors.asks.ask`) | a task of this process | wakes that task |
 | `RemoteReplyRef` (`_cluster.remote.connection`) | at the other end of a node's connection | is written to the connection |
-| `NodeAsk` (`_client.incoming`) | on a node, and this process is a client | usually bypasses the slot, which sends errors |
+| `NodeAsk` (`_client.incoming`) | on a node, and this process is a client | usually bypasses the slot; errors do not |
 
 The slot owns its fields, and its constructor gives each a value. Any part may read a field. To change one, a part calls
 the method that names the event. The *carrier* is the part that tracks an open ask, such as its connection.
@@ -22,7 +22,7 @@ the method that names the event. The *carrier* is the part that tracks an open a
 | ``held_by`` | `on_queued`, `on_stashed` | refs, cell, pool, stash | the message starts to wait for an actor |
 | | (3), `on_taken` | `Dispatcher`, durable actor | the message becomes the current one |
 | ``kept_for`` | `on_buffered` | sharding | the message enters or leaves a routing buffer |
-| ``carrier`` | `report_end_to`, `forget_carrier` | the carrier, stash | it starts or stops to track the ask |
+| ``carrier`` | `report_end_to`, `forget_carrier` | the carrier, stash | it starts or stops tracking the ask |
 | ``carrier``, ``wire_number`` | `on_sent` | `Peer`, `PeerConnection` | the message is encoded for another process |
 | ``reported`` | `on_delay` | the connection | the other end reports why the reply is late |
 | ``key`` | `on_key_read` | `Dispatcher`, `AdapterRef` | it unwraps the message |
@@ -232,7 +232,7 @@ class ReplySlot(ActorRef[Any]):
         self.carrier = carrier
 
     def forget_carrier(self) -> None:
-        """Do not notify the carrier, which has stopped to track the ask."""
+        """Do not notify the carrier, which no longer tracks the ask."""
         self.carrier = None
 
     @abstractmethod

@@ -93,7 +93,7 @@ class ConnectionPin(msgspec.Struct, eq=False):
         if now - self.sent_at < SETTLED:
             return False
 
-        # A buffered message leaves the client later than `sent_at` says, so its seconds start when it is written.
+        # A buffered message leaves the client after `sent_at`. So for such a message, `SETTLED` counts from its write.
         if now - connection.flushed_at < SETTLED or connection.buffered:
             return False
 

@@ -101,8 +101,8 @@ class ContactConnection(ClientConnection):
         runtime: shared by all parts of the client.
         finder: dials the next contact.
         on_frame: called with each frame from the contact, or from a node with a direct connection.
-        on_connect: called with the connection to each new contact.
-        on_disconnect: called after the end of each connection.
+        on_connect: called with the link to each new contact.
+        on_disconnect: called after the end of each link.
         last_unconfirmed: returns when the client last sent the contact a message whose arrival no reply has confirmed.
 
     Attributes:

@@ -85,7 +85,7 @@ class AskDetails(msgspec.Struct, frozen=True):
         ask_id: the id from the first attempt, if another node than the sender has started the ask.
         is_retry: whether an earlier attempt may have been handled.
         is_nested: whether an actor of a node has made the ask.
-        can_be_resent: whether the sender still has the message. It has not after the hand-off of a shard.
+        can_be_resent: whether the sender can route the message again. False for a message in the hand-off of a shard.
     """
 
     ask_id: AskId | None = None
@@ -107,8 +107,8 @@ class RemoteReplyRef(ReplySlot):
         number: the number of the ask on that connection.
         deadline: when the ask times out.
         asked: the parts of the path of the asked actor.
-        frame: has brought the ask. None for a ref that was passed on in another message, and can only reply.
-        details: of an ask of an entity.
+        frame: the frame that has brought the ask. None if the reply ref was passed on in another message.
+        details: further fields of the frame, if the asked actor is an entity.
 
     Attributes:
         is_stream: whether the ask is the call of a generator.
@@ -462,7 +462,7 @@ class PeerConnection:
             frame: contains the message.
             asked: the path of the asked actor, or its parts.
             is_query: whether the message is a `ShardQuery`.
-            details: of an ask of an entity.
+            details: further fields of the frame, if the asked actor is an entity.
 
         Raises:
             ProtocolError: number or budget are invalid, or the number is in use.
