@@ -162,7 +162,7 @@ MUTANTS = [
     mutant(
         "E6",
         "all entities share one initial state",
-        "durable/entities/test_programs.py::test_generated_programs_agree_with_the_model",
+        "durable/entities/test_initial_states.py::test_each_entity_gets_its_own_generated_value_also_after_a_deletion",
         (
             "sharded_behavior",
             "create_state = entity_type.initial_state",
