@@ -18,6 +18,7 @@ members. It has no time limit. It succeeds when the store has the row of this no
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from typing import Final
 
@@ -46,6 +47,7 @@ class MembershipCheck:
     Attributes:
         started: when the check started.
         until: when the check ends without success.
+        replaced_at: when other members may start the shards and singletons of this node, if they have removed it.
         pending: the decision to apply when the check is over.
         logged: whether the log says that entities and singletons pause.
     """
@@ -54,6 +56,7 @@ class MembershipCheck:
         self.pending: Decision | None = None
         self.logged: bool = False
         self.started: float = now
+        self.replaced_at: float = math.inf
         self._max_duration = MAX_DURATION_FACTOR * (reply_valid_for + stable_after)
         self._reply_valid_for = reply_valid_for
         self.restart(now)

@@ -1,0 +1,231 @@
+"""The time limits of clean-ups: the closing of resources, ``post_stop`` hooks, and the handling of a stop message.
+
+Programs save in their clean-ups. Actors that stop together queue for the same database, so a limit that suits one actor
+would cancel most of the saves. But a save must not land after the actor's next instance has loaded, either.
+
+| The actor | Its clean-up is cancelled |
+| --- | --- |
+| usually | after its *usual time*, such as ``grace`` |
+| is hosted, and its stop is planned (S17) | at the end of its *extra time*, or of its usual time if that is later |
+| is hosted, and another node may start it (S18) | before that start, even within its usual time |
+
+An actor is *hosted* if it is sharded or a singleton. It shares one `CleanUpBudget` with all actors below it.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from itertools import takewhile
+from typing import TYPE_CHECKING, Any, Final
+
+import anyio
+
+from casty_trio._base.event_loop import current_time, delay_ctrl_c
+from casty_trio._base.logs import Log, RepeatLog
+
+if TYPE_CHECKING:
+    from casty_trio._actors.cell import ActorCell
+    from casty_trio._base.settings import Settings
+
+REVIEW_INTERVAL: Final = 0.25
+"""Seconds between two checks whether the running clean-ups are slow, or their node may have been removed."""
+
+MAX_NAMED: Final = 10
+"""The maximum number of actors in one log line."""
+
+LEAVE_TIMEOUT: Final = "ShardingSettings.leave_timeout"
+
+SHARE_AFTER_EXTRA_TIME: Final = 0.8
+"""The part of ``grace`` that an actor's further clean-ups share after one of them has used up the extra time."""
+
+
+@dataclass(eq=False, slots=True)
+class CleanUpBudget:
+    """The time for the clean-ups of one hosted actor, and of the actors below it. Times are scheduler times.
+
+    Attributes:
+        extra_until: the end of the extra time; minus infinity unless a planned stop has started.
+        replaced_at: when all clean-ups must have ended, because another node starts the actor.
+        rest_until: when all clean-ups must have ended, because one of them has used up the extra time.
+        running: the clean-ups that run now.
+    """
+
+    extra_until: float = -math.inf
+    replaced_at: float = math.inf
+    rest_until: float = math.inf
+    running: dict[CleanUpLimit, None] = field(default_factory=lambda: {})
+
+    def set_extra_time(self, until: float) -> None:
+        self.extra_until = until
+        for limit in self.running:
+            limit.update()
+
+    def end_before_successor(self, at: float) -> None:
+        """Let the running clean-ups, and those that start later, end by the time ``at``."""
+        self.replaced_at = min(self.replaced_at, at)
+        for limit in self.running:
+            limit.end_before_successor(at)
+
+
+class CleanUps:
+    """Watches the running clean-ups of one system, and logs the slow and the cancelled ones.
+
+    Attributes:
+        leave_until: the latest end of an extra time that starts now. A leaving node sets it, to keep time for its moves.
+        is_interrupted: whether a cancellation or a second Ctrl-C has ended all extra time.
+        time_until_replaced: returns the seconds after which other nodes may start the hosted actors of this node.
+    """
+
+    def __init__(
+        self, settings: Settings, log: Log, repeat_log: RepeatLog, call_later: Callable[[float, Callable[[], None]], object]
+    ) -> None:
+        self.leave_until: float = math.inf
+        self.is_interrupted: bool = False
+        self.time_until_replaced: Callable[[], float] = lambda: math.inf
+        self.running: dict[CleanUpLimit, None] = {}
+        self._settings = settings
+        self._log = log
+        self._repeat_log = repeat_log
+        self._call_later = call_later
+        self._is_review_due = False
+        self._cancelled: dict[str, list[str]] = {}  # the paths of the actors, by the text of their error
+
+    def end_of_extra_time(self) -> float:
+        """The end of the extra time for a planned stop that starts now."""
+        return min(current_time() + self._settings.sharding.time_to_work, self.leave_until)
+
+    def interrupt(self) -> None:
+        """Limit all clean-ups to their usual time, now and in future."""
+        self.is_interrupted = True
+        for limit in self.running:
+            limit.update()
+
+    def add(self, limit: CleanUpLimit) -> None:
+        self.running[limit] = None
+        self._review_soon()
+
+    def remove(self, limit: CleanUpLimit, error: str) -> None:
+        """Forget a clean-up that has ended. ``error`` is the text for the log if it was cancelled, and else empty."""
+        del self.running[limit]
+        if error:
+            self._cancelled.setdefault(error, []).append(limit.cell.path)
+
+        # The system may end before the next review.
+        if not self.running:
+            self._log_cancelled()
+
+    def _review_soon(self) -> None:
+        if self.running and not self._is_review_due:
+            self._is_review_due = True
+            self._call_later(REVIEW_INTERVAL, self._review)
+
+    def _review(self) -> None:
+        # A node that was paused, or is cut off from its store, may learn of its removal too late or never.
+        if self.time_until_replaced() <= 0:
+            for limit in self.running:
+                limit.end_before_successor(current_time())
+
+        self._log_cancelled()
+        self._warn_if_slow()
+        self._is_review_due = False
+        self._review_soon()
+
+    def _warn_if_slow(self) -> None:
+        now = current_time()
+        grace = self._settings.actors.grace
+        old = takewhile(lambda limit: limit.started_at + grace <= now, self.running)
+        slow = next((limit for limit in old if now < limit.extra_until and limit.place()), None)
+        if slow is not None and self._repeat_log.allows("slow clean-ups", once_for="this node"):
+            text = "clean-ups take more than %g s, and %d still run: %s waits %s. It is cancelled in %.0f s, see %s"
+            left = slow.deadline - now
+            self._log.warning(text, grace, len(self.running), slow.cell.path, slow.place(), left, LEAVE_TIMEOUT)
+
+    def _log_cancelled(self) -> None:
+        cancelled, self._cancelled = self._cancelled, {}
+        for error, paths in cancelled.items():
+            actors = paths[0] if len(paths) == 1 else f"{len(paths)} actors, such as {', '.join(paths[:MAX_NAMED])}"
+            self._log.error("%s: %s", actors, error)
+
+
+class CleanUpLimit:
+    """The time limit of one clean-up, which starts now. Call `close` at its end.
+
+    Parameters:
+        cell: the actor.
+        seconds: the usual time.
+        place: describes where the clean-up waits; it returns an empty string if no code of the clean-up runs.
+        force_end: is called before another node starts the actor. It ends code that the scope of `apply_to` would not end.
+    """
+
+    @delay_ctrl_c
+    def __init__(
+        self, cell: ActorCell[Any], seconds: float, place: Callable[[], str], force_end: Callable[[], None] = lambda: None
+    ) -> None:
+        self.cell: ActorCell[Any] = cell
+        self.place: Callable[[], str] = place
+        self.started_at: float = current_time()
+        self._seconds = seconds
+        self._force_end = force_end
+        self._scope: anyio.CancelScope | None = None
+        self._replaced_at = math.inf
+        self._all = cell.runtime.clean_ups
+        self._all.add(self)
+
+        hosted = next(filter(None, (each.policy.clean_up_budget() for each in (cell, *cell.parent.ancestors()))), None)
+        self._is_hosted = hosted is not None
+        self._budget = hosted or CleanUpBudget()
+        self._budget.running[self] = None
+        self.end_before_successor(self._budget.replaced_at if self._all.time_until_replaced() > 0 else self.started_at)
+
+    @property
+    def extra_until(self) -> float:
+        """The end of the extra time, in scheduler time; minus infinity without one."""
+        return -math.inf if self._all.is_interrupted else min(self._budget.extra_until, self._replaced_at)
+
+    @property
+    def deadline(self) -> float:
+        return min(max(self.started_at + self._seconds, self.extra_until), self._budget.rest_until, self._replaced_at)
+
+    def apply_to(self, scope: anyio.CancelScope) -> anyio.CancelScope:
+        """Let ``scope`` follow the deadline, and return it."""
+        self._scope = scope
+        self.update()
+        return scope
+
+    def update(self) -> None:
+        # A timer of the system could not replace this deadline: ``asyncio.run`` cancels their task after a second Ctrl-C.
+        if self._scope is not None:
+            self._scope.deadline = self.deadline
+
+    def end_before_successor(self, at: float) -> None:
+        """End the clean-up of a hosted actor by the time ``at``, even if it awaits more after its cancellation."""
+        if self._is_hosted and at < self._replaced_at:
+            self._replaced_at = at
+            self.update()
+            self.cell.runtime.call_later(at - current_time(), self._force_end)
+
+    @delay_ctrl_c
+    def close(self, cancelled: str = "", setting: str = "") -> None:
+        """Record the end of the clean-up. Further calls do nothing.
+
+        Parameters:
+            cancelled: the name of the clean-up for the log, if its deadline has cancelled it.
+            setting: the name of the setting for its usual time.
+        """
+        if self not in self._budget.running:
+            return
+        del self._budget.running[self]
+        self._all.remove(self, cancelled and f"{cancelled} was cancelled, {self._explain(setting)}")
+
+        # If each further clean-up of the actor hung for its usual time, too, they would outlast a leave.
+        if cancelled and self.started_at + self._seconds < self.extra_until:
+            self._budget.rest_until = self.extra_until + SHARE_AFTER_EXTRA_TIME * self.cell.runtime.settings.grace
+
+    def _explain(self, setting: str) -> str:
+        if self._replaced_at < math.inf:
+            return "because another node may start the actor now, and a later save would overwrite newer data"
+        if self.extra_until > -math.inf:
+            return f"because the time for a planned stop was over. If it does not hang, raise {LEAVE_TIMEOUT}"
+        return f"because it took more than {self._seconds:g} s. If it does not hang, raise {setting}"
