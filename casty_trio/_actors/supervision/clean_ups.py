@@ -171,12 +171,12 @@ class CleanUpLimit:
         self._scope: anyio.CancelScope | None = None
         self._replaced_at = math.inf
         self._all = cell.runtime.clean_ups
-        self._all.add(self)
 
         hosted = next(filter(None, (each.policy.clean_up_budget() for each in (cell, *cell.parent.ancestors()))), None)
         self._is_hosted = hosted is not None
         self._budget = hosted or CleanUpBudget()
         self._budget.running[self] = None
+        self._all.add(self)
         self.end_before_successor(self._budget.replaced_at if self._all.time_until_replaced() > 0 else self.started_at)
 
     @property
@@ -208,14 +208,12 @@ class CleanUpLimit:
 
     @delay_ctrl_c
     def close(self, cancelled: str = "", setting: str = "") -> None:
-        """Record the end of the clean-up. Further calls do nothing.
+        """Record the end of the clean-up.
 
         Parameters:
             cancelled: the name of the clean-up for the log, if its deadline has cancelled it.
             setting: the name of the setting for its usual time.
         """
-        if self not in self._budget.running:
-            return
         del self._budget.running[self]
         self._all.remove(self, cancelled and f"{cancelled} was cancelled, {self._explain(setting)}")
 
