@@ -70,8 +70,8 @@ def test_documented_example_contains_all_keys_and_defaults() -> None:
 @pytest.mark.parametrize(
     ("values", "expected"),
     [
-        ({"drain_timeout": 60}, (65, 75)),
-        ({"drain_timeout": 1}, (15, 25)),
+        ({"drain_timeout": 60}, (75, 75)),
+        ({"drain_timeout": 1}, (25, 25)),
         ({"drain_timeout": 60, "leave_timeout": 9}, (65, 9)),
     ],
 )
