@@ -47,7 +47,7 @@ class RunTable:
 
     def start_task(self, function: Callable[[], Any], name: str) -> None:
         gate = self._runtime.gate
-        self._nursery.start_soon(function if gate is None else partial(gate.guard, function), name)
+        self._nursery.start_soon(function if gate is None else partial(gate.guard, None, function), name)
 
     def is_crowded(self) -> bool:
         return len(self.held) > self._limits.steps.taken + MAX_IDLE_RUNS
