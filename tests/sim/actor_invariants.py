@@ -18,7 +18,8 @@ from casty_trio.errors import (
     NotJoinedError,
     UnknownActorError,
 )
-from tests.sim.call_history import Call, Caller, CallInvariant, Instance, Run
+from tests.sim.call_history import Call, Caller, CallInvariant, CleanUp, Instance, Run
+from tests.sim.clean_up_invariants import NoLateSaves, NoLostSaves, PromptEnds
 from tests.sim.entities import OneInstance
 from tests.sim.rooms import BOARD, BUFFER, DESKS, LIMITS, SHORT_TIMEOUT, BugError, DeclinedError
 
@@ -246,13 +247,21 @@ class OneObject(OneInstance, CallInvariant):
 
 
 class Resources(CallInvariant):
-    """A resource is open while the methods of its object run, and is closed in the end."""
+    """A resource is open while the methods, timers and children of its object run, and is closed in the end."""
 
     name = "L24, L28 resources"
 
     def on_run(self, run: Run) -> None:
         if not run.instance.is_open:
             self.fail(f"the resource is closed at the start of {run.call}")
+
+    def on_cleaned_up(self, clean_up: CleanUp) -> None:
+        if clean_up.part != "resource" and any(each.part == "resource" for each in clean_up.instance.clean_ups):
+            self.fail(f"the parent closes its resource during {clean_up}", clean_up.instance.life.node)
+
+    def on_tick(self, instance: Instance) -> None:
+        if instance.clean_ups and not instance.life.crashed:
+            self.fail(f"a timer fires after the start of {instance.clean_ups[0]}", instance.life.node)
 
     def on_closed(self, instance: Instance) -> None:
         if instance.running.total() and not instance.life.crashed:
@@ -269,6 +278,7 @@ class Figures(CallInvariant):
 
     def report(self) -> Mapping[str, float]:
         figures = Counter[str]()
+        figures["ticks"] = sum(instance.ticks for instance in self.history.instances)
         for call in self.history.calls:
             figures["calls"] += 1
             figures["items"] += call.taken
@@ -291,4 +301,5 @@ class Figures(CallInvariant):
 INVARIANTS: Final[tuple[type[CallInvariant], ...]] = (
     *(AtMostOnce, RefusedCalls, OwnReplies, OneAtATime, Limits, CompleteStreams, BoundedStreams),
     *(Cancellations, NoFailures, NoLostTells, TellOrder, OneObject, Resources, Figures),
+    *(NoLostSaves, PromptEnds, NoLateSaves),
 )

@@ -4,6 +4,7 @@
 
 The last hosts of a plan run the clients, so they have the same faults as the nodes. In every fourth plan, hosts only leave
 and join, and then no call may fail. After the recovery, each host calls each actor once more, and cancels endless calls.
+In half of the plans, some clean-ups take longer than ``grace``.
 """
 
 from __future__ import annotations
@@ -19,10 +20,11 @@ import trio
 from casty_trio import Behaviors, ClusterClient, ClusteredActorSystem, Mailbox, OneForOneStrategy, Passivation
 from casty_trio.errors import ConnectError, NodeDownedError
 from casty_trio.events import MemberStatus
-from casty_trio.settings import ReceptionistSettings, Settings
+from casty_trio.settings import ReceptionistSettings, Settings, SingletonSettings
 from casty_trio.stores import MemoryStore
 from casty_trio.testing import SimulatedEnv
 from casty_trio.testing._simulation import NodeProgram
+from tests.cluster.sharding.faulty_lease import MemoryLease
 from tests.helpers.fault_plans import faults
 from tests.helpers.fault_plans.nodes import Change
 from tests.helpers.fault_plans.observer import Life
@@ -31,6 +33,7 @@ from tests.helpers.fault_plans.runner import Bench
 from tests.sim.accounts import PORT
 from tests.sim.actor_invariants import CANCEL_DELAY, INVARIANTS
 from tests.sim.call_history import Caller, CallInvariant, History
+from tests.sim.clean_up_invariants import record_downing
 from tests.sim.methods import KINDS, Access
 from tests.sim.rooms import BOARD, METHODS, REENTRANT_METHODS, ROOMS, TARGETS, Board, Calls, Desk, Room
 
@@ -41,6 +44,13 @@ FIRST_FAULT: Final = 3.5
 
 RECOVERY: Final = 60.0
 """Seconds after the last fault in which the cluster must recover, and all calls must end."""
+
+LEASE_SETTINGS: Final = SingletonSettings(lease_interval=1.0, lease_timeout=1.0, lease_lost_after=4.0)
+
+
+def has_slow_clean_ups(seed: int) -> bool:
+    """Slow clean-ups leave time for only a few moves, so half of the plans of each kind have none."""
+    return seed % 8 >= 4
 
 
 @dataclass(frozen=True)
@@ -53,11 +63,21 @@ class ActorSwarm(Swarm):
         length = round(plan.length - shift, 1)
         steps = [replace(step, at=round(step.at - shift, 2)) for step in plan.steps]
         if seed % 4 == 0:
-            steps = list(self._leaves(plan, length))
+            # Slow clean-ups need more time, or nearly all leaves would overlap.
+            stretch = 2.5 if has_slow_clean_ups(seed) else 1
+            steps = [replace(step, at=round(step.at * stretch, 2)) for step in self._leaves(plan, length)]
+            length = round(length * stretch, 1)
+        elif has_slow_clean_ups(seed):
+            steps = sorted([*steps, self._long_isolation(plan)], key=lambda step: step.at)
 
         # Small windows and many partial reads would make large items expensive. Other simulations have them.
         knobs = replace(plan.knobs, window=65_536, cut=plan.knobs.cut / 10, stagger=min(plan.knobs.stagger, 0.37))
         return replace(plan, length=length, steps=tuple(steps), knobs=knobs)
+
+    def _long_isolation(self, plan: Plan) -> faults.Step:
+        """Cut a node off until it is down and replaced. Few of the random faults last so long."""
+        rng = random.Random(f"{plan.seed}:isolation")
+        return faults.Isolate(round(FIRST_FAULT + 2 * rng.random(), 2), rng.choice(plan.names[:3]), seconds=16.0)
 
     def _leaves(self, plan: Plan, length: float) -> Iterator[faults.Step]:
         rng = random.Random(f"{plan.seed}:leaves")
@@ -148,6 +168,9 @@ class Traffic(CallInvariant):
             self._planned_leaves += 1
 
     async def at_rest(self) -> None:
+        # Further slow clean-ups would delay the recovery without a limit. They return for the end of the last nodes.
+        slow_share = self._calls.slow_share
+        self._calls.slow_share = 0.0
         await self._wait_for_rest(RECOVERY, self._missing_members, self._open_work)
 
         self.history.recovered_at = trio.current_time()
@@ -156,6 +179,7 @@ class Traffic(CallInvariant):
 
         # The time suffices for `Cancellations`, which names the cause of a call that still runs.
         await self._wait_for_rest(CANCEL_DELAY + 3, self._open_work)
+        self._calls.slow_share = slow_share
 
     async def _wait_for_rest(self, seconds: float, *checks: Callable[[], Iterator[str]]) -> None:
         """Wait until the checks yield no problem, and fail if that takes too long."""
@@ -201,14 +225,27 @@ class Traffic(CallInvariant):
         return {"planned leaves": self._planned_leaves}
 
 
-def spawn_actors(system: ClusteredActorSystem, calls: Calls, life: Life, idle: float) -> None:
+class LeaseThief(CallInvariant):
+    """Takes the lease from the singleton now and then, while there are other faults. It checks nothing."""
+
+    def __init__(self, lease: MemoryLease, rng: random.Random, until: float) -> None:
+        self._lease = lease
+        self._rng = rng
+        self._until = until
+
+    def poll(self) -> None:
+        if self.history.disturbed_at <= trio.current_time() < self._until and self._rng.random() < 0.2:
+            self._lease.steal(3.0)
+
+
+def spawn_actors(system: ClusteredActorSystem, calls: Calls, life: Life, idle: float, lease: MemoryLease | None) -> None:
     room = Behaviors.of(Room, calls, life)
     system.spawn(Behaviors.sharded(room, num_shards=4, passivation=Passivation(idle=idle)))
 
     desk = Behaviors.supervise(Behaviors.of(Desk, calls, life), OneForOneStrategy(max_restarts=inf))
     system.spawn(Behaviors.sharded(desk, num_shards=4, mailbox=Mailbox(1, overflow="reject")))
 
-    board = system.spawn(Behaviors.singleton(Behaviors.of(Board, calls, life)))
+    board = system.spawn(Behaviors.singleton(Behaviors.of(Board, calls, life), lease=lease))
     system.client_receptionist().register_service(board)
 
 
@@ -221,31 +258,40 @@ def actors(bench: Bench) -> NodeProgram:
     rng = bench.sim.rng("options")
     nodes = bench.names[: rng.randint(3, len(bench.names) - 1)]
     addresses = [(name, PORT) for name in nodes]
-    discovery: dict[str, Any] = {"store": MemoryStore()} if rng.random() < 0.5 else {"seed_nodes": addresses}
+    options: dict[str, Any] = {"store": MemoryStore()} if rng.random() < 0.5 else {"seed_nodes": addresses}
     idle = rng.choice((0.5, 3.0))
     link = bench.plan.knobs.link()
 
     # With a role, clients connect only to two nodes, which relay their calls to the others.
-    settings = Settings(link=link, receptionist=ReceptionistSettings(role=rng.choice(("", "gate"))))
+    receptionist = ReceptionistSettings(role=rng.choice(("", "gate")))
+    settings = Settings(link=link, receptionist=receptionist, singletons=LEASE_SETTINGS)
     gates = nodes[1:3]
 
     first_fault = min((step.at for step in bench.plan.steps if not isinstance(step, faults.Leave)), default=inf)
     history = History(bench.observer, first_fault)
     calls = Calls(history, bench.sim.rng("calls"))
+    calls.slow_share = 0.3 if has_slow_clean_ups(bench.plan.seed) else 0.0
     traffic = history.add(Traffic(bench, calls, nodes))
     for invariant in INVARIANTS:
         history.add(invariant())
     bench.expected = (ConnectError, NodeDownedError)
     bench.revive = 1.0
 
+    options["on_downed"] = rng.choice(("raise", "rejoin"))
+    lease = rng.choice((None, MemoryLease(ttl=7.0)))
+    if lease is not None:
+        # The node must have noticed the last theft before the cluster counts as recovered.
+        history.add(LeaseThief(lease, bench.sim.rng("thefts"), until=bench.plan.length - 3))
+
     async def node(env: SimulatedEnv, name: str) -> None:
         roles = ["gate"] if name in gates else []
         system = ClusteredActorSystem(
-            "rooms", name, PORT, name, env=env, roles=roles, settings=settings, insecure=True, **discovery
+            "rooms", name, PORT, name, env=env, roles=roles, settings=settings, insecure=True, **options
         )
         async with system:
             life = bench.observer.attach(name, system)
-            spawn_actors(system, calls, life, idle)
+            record_downing(history, life)
+            spawn_actors(system, calls, life, idle, lease)
             await traffic.run(system, name)
 
     async def client(env: SimulatedEnv, name: str) -> None:

@@ -1,11 +1,11 @@
-"""The history of `tests.sim.actors`: each call, each run of a method, and each object. Times are those of the simulation."""
+"""The history of `tests.sim.actors`: each call, run of a method, object and clean-up. Times are those of the simulation."""
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 from math import inf
-from typing import Literal, TypeVar
+from typing import Literal, NamedTuple, TypeVar
 
 import trio
 
@@ -16,6 +16,9 @@ Method = Literal["work", "wait", "stream", "buffered"]
 
 Outcome = Literal["cancelled", "told", "complete", "left"] | Exception
 """How a call has ended for its caller. ``left`` means that a reader has left its stream early."""
+
+Part = Literal["resource", "resource of a child", "post_stop of a child"]
+"""The parts of an object that have a clean-up."""
 
 
 @dataclass(eq=False)
@@ -33,13 +36,38 @@ class Instance:
     Attributes:
         target: the class and the id, such as ``Room/a``.
         life: the node on which the object lives.
+        created_at: the time of its constructor.
+        cluster: the id of the cluster in which it has started.
         running: the number of running calls of each method.
+        has_failed: whether one of its methods has failed.
+        is_passivating: whether it has requested its passivation.
+        ticks: the number of calls of its timer.
     """
 
     target: str
     life: Life
+    created_at: float
+    cluster: int
     running: Counter[str] = field(default_factory=Counter[str])
     is_open: bool = True
+    has_failed: bool = False
+    is_passivating: bool = False
+    ticks: int = 0
+    clean_ups: list[CleanUp] = field(default_factory=list["CleanUp"])
+
+
+@dataclass(eq=False)
+class CleanUp:
+    """The clean-up of one part of an object. It saves after ``seconds``, unless it is cancelled before."""
+
+    instance: Instance
+    part: Part
+    seconds: float
+    started_at: float = field(default_factory=trio.current_time)
+    has_saved: bool = False
+
+    def __str__(self) -> str:
+        return f"the clean-up of {self.instance.target} ({self.part}, {self.seconds:g} s from {self.started_at:.3f} s)"
 
 
 @dataclass(eq=False)
@@ -103,6 +131,13 @@ class Run:
     is_complete: bool = False
 
 
+class Loss(NamedTuple):
+    """A node has learned that it is down, or that it has lost the lease of the singleton."""
+
+    at: float
+    kind: Literal["membership", "lease"]
+
+
 class CallInvariant(Invariant):
     """An invariant that the actors and their callers notify. Add it with `History.add`."""
 
@@ -113,6 +148,12 @@ class CallInvariant(Invariant):
 
     def on_closed(self, instance: Instance) -> None:
         """Called when an object has closed its resource."""
+
+    def on_cleaned_up(self, clean_up: CleanUp) -> None:
+        """Called when a clean-up has saved or was cancelled, unless its node has crashed."""
+
+    def on_tick(self, instance: Instance) -> None:
+        """Called when the timer of an object fires."""
 
     def on_run(self, run: Run) -> None:
         """Called when a method starts. `Instance.running` does not count this run yet."""
@@ -140,6 +181,7 @@ class History:
         runs: the methods that are running.
         disturbed_at: the time of the first fault. A leave is no fault if all other nodes are up.
         recovered_at: the time at which the cluster was seen to have recovered from all faults.
+        losses: the time and the kind of each loss that a node has noticed.
     """
 
     def __init__(self, observer: Observer, disturbed_at: float) -> None:
@@ -149,12 +191,19 @@ class History:
         self.invariants: list[CallInvariant] = []
         self.disturbed_at: float = disturbed_at
         self.recovered_at: float = inf
+        self.losses: defaultdict[Life, list[Loss]] = defaultdict(list)
         self._observer = observer
 
     def add(self, invariant: C) -> C:
         invariant.history = self
         self.invariants.append(invariant)
         return self._observer.add(invariant)
+
+    def record_clean_up(self, clean_up: CleanUp) -> None:
+        """Notify the invariants that a clean-up has ended. A crashed program still unwinds, but it does not count."""
+        if self._observer.has_not_crashed(clean_up.instance.life.node):
+            for invariant in self.invariants:
+                invariant.on_cleaned_up(clean_up)
 
     def is_undisturbed(self, call: Call) -> bool:
         """Whether no fault has affected a call so far."""

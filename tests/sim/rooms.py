@@ -1,7 +1,7 @@
 """The `Actor` classes of `tests.sim.actors`, and the code that plans and makes their calls.
 
 All classes have the same methods, which do what their `Call` says. The board calls rooms, and rooms call desks, so calls
-form no circle.
+form no circle. Each object has a resource. Some also have a timer, and children with clean-ups of their own.
 """
 
 from __future__ import annotations
@@ -14,10 +14,11 @@ from typing import Any, Final
 
 import trio
 
-from casty_trio import Actor, ApplicationError, reentrant, resource
+from casty_trio import Actor, ApplicationError, Behavior, Behaviors, Every, reentrant, resource
 from casty_trio.errors import AskError
 from tests.helpers.fault_plans.observer import Life
-from tests.sim.call_history import Call, Caller, History, Instance, Method, Run
+from tests.sim.call_history import Call, Caller, CleanUp, History, Instance, Method, Part, Run
+from tests.sim.memberships import system_of
 
 ROOMS: Final = ("Room/a", "Room/b", "Room/c")
 DESKS: Final = ("Desk/x", "Desk/y")
@@ -35,6 +36,9 @@ BUFFER: Final = 4
 SHORT_TIMEOUT: Final = 1.0
 """A ``call_timeout`` that may expire without a fault, in seconds."""
 
+SLOW_CLEAN_UPS: Final = (4.5, 6.0, 9.0, 16.0)
+"""Seconds that fit into a leave. The first fits into ``grace``, too, but ends after a downed node was replaced."""
+
 Item = tuple[int, int, bytes]
 """The number of the call, the index of the item, and padding."""
 
@@ -50,6 +54,27 @@ class BugError(Exception):
 ERRORS: Final[tuple[type[Exception] | None, ...]] = (None, DeclinedError, BugError)
 
 
+class Drawer(Actor):
+    """A child with a resource."""
+
+    def __init__(self, calls: Calls, parent: Instance) -> None:
+        self._calls = calls
+        self._parent = parent
+
+    @resource
+    async def content(self) -> AsyncIterator[None]:
+        try:
+            yield
+        finally:
+            await self._calls.clean_up(self._parent, "resource of a child")
+
+
+def lamp(calls: Calls, parent: Instance) -> Behavior[object]:
+    """A child with a ``post_stop`` hook."""
+    idle: Behavior[object] = Behaviors.receive(lambda ctx, message: None)
+    return Behaviors.with_lifecycle(idle, post_stop=lambda ctx: calls.clean_up(parent, "post_stop of a child"))
+
+
 class Subject(Actor):
     """Base class of the actors. It records its calls in the history."""
 
@@ -58,24 +83,41 @@ class Subject(Actor):
         self._history = calls.history
         self._life = life
         self._caller = Caller(life.node)
+        self._created_at = trio.current_time()
+        self._cluster = system_of(life).cluster_state.cluster
 
     @resource
     async def instance(self) -> AsyncIterator[Instance]:
         # The delays let calls arrive while the object starts or stops.
         await trio.sleep(self._calls.rng.choice((0, 0, 0.2)))
         target = BOARD if isinstance(self, Board) else f"{type(self).__name__}/{self.ctx.id}"
-        instance = Instance(target, self._life)
+        instance = Instance(target, self._life, self._created_at, self._cluster)
         self._history.instances.append(instance)
         for invariant in self._history.invariants:
             invariant.on_opened(instance)
 
         try:
             yield instance
-            await trio.sleep(self._calls.rng.choice((0, 0, 0.2)))
+            await self._calls.clean_up(instance, "resource")
         finally:
             instance.is_open = False
             for invariant in self._history.invariants:
                 invariant.on_closed(instance)
+
+    async def on_start(self) -> None:
+        rng = self._calls.rng
+        if rng.random() < 0.5:
+            self.ctx.schedule("tick", Every(seconds=rng.choice((0.4, 2.0))), self._tick)
+        if rng.random() < 0.3:
+            self.ctx.spawn(lamp(self._calls, self.instance))
+        if rng.random() < 0.3:
+            await self.ctx.start(Drawer, self._calls, self.instance)
+
+    async def _tick(self) -> None:
+        self.instance.ticks += 1
+        for invariant in self._history.invariants:
+            invariant.on_tick(self.instance)
+        await trio.sleep(self._calls.rng.choice((0, 0.05)))
 
     async def work(self, number: int) -> int:
         with self._record(number) as call:
@@ -113,6 +155,7 @@ class Subject(Actor):
             yield call
             run.is_complete = True
             if call.raises is not None:
+                run.instance.has_failed |= call.raises is BugError
                 raise call.raises(number)
         finally:
             run.ended_at = trio.current_time()
@@ -122,6 +165,7 @@ class Subject(Actor):
     async def _act(self, call: Call) -> int:
         await trio.sleep(call.seconds)
         if isinstance(self, Room) and call.number % 20 == 0:
+            self.instance.is_passivating = True
             self.ctx.passivate()
         if call.nested is not None:
             await self._calls.make(self.ctx, self._calls.plan_short(self._caller, call.nested))
@@ -150,11 +194,30 @@ CLASSES: Final[dict[str, type[Subject]]] = {"Room": Room, "Desk": Desk, "Board":
 
 
 class Calls:
-    """Plans random calls, and makes them."""
+    """Plans random calls, and makes them. It also runs the clean-ups of the objects.
+
+    Attributes:
+        slow_share: the probability that a clean-up is slow.
+    """
 
     def __init__(self, history: History, rng: random.Random) -> None:
         self.history: History = history
         self.rng: random.Random = rng
+        self.slow_share: float = 0.0
+
+    async def clean_up(self, instance: Instance, part: Part) -> None:
+        """Take a random time to save, and record whether that has succeeded."""
+        # A parent waits for its children, so two slow clean-ups of one object might not fit into a leave.
+        was_slow = any(each.seconds in SLOW_CLEAN_UPS for each in instance.clean_ups)
+        is_slow = not was_slow and self.rng.random() < self.slow_share
+        clean_up = CleanUp(instance, part, self.rng.choice(SLOW_CLEAN_UPS if is_slow else (0, 0, 0.2)))
+        instance.clean_ups.append(clean_up)
+
+        try:
+            await trio.sleep(clean_up.seconds)
+            clean_up.has_saved = True
+        finally:
+            self.history.record_clean_up(clean_up)
 
     def plan_plain(self, caller: Caller, target: str, method: Method) -> Call:
         """Plan a call that takes no time, and that succeeds."""
