@@ -18,6 +18,7 @@ from typing import Any, Final
 import trio
 
 from casty_trio import Behaviors, ClusterClient, ClusteredActorSystem, Mailbox, OneForOneStrategy, Passivation
+from casty_trio.cluster import RendezvousHash
 from casty_trio.errors import ConnectError, NodeDownedError
 from casty_trio.events import MemberStatus
 from casty_trio.settings import ReceptionistSettings, Settings, SingletonSettings
@@ -242,8 +243,9 @@ def spawn_actors(system: ClusteredActorSystem, calls: Calls, life: Life, idle: f
     room = Behaviors.of(Room, calls, life)
     system.spawn(Behaviors.sharded(room, num_shards=4, passivation=Passivation(idle=idle)))
 
+    # The default allocation prefers to move empty shards, so its rebalances rarely stop an actor.
     desk = Behaviors.supervise(Behaviors.of(Desk, calls, life), OneForOneStrategy(max_restarts=inf))
-    system.spawn(Behaviors.sharded(desk, num_shards=4, mailbox=Mailbox(1, overflow="reject")))
+    system.spawn(Behaviors.sharded(desk, num_shards=4, allocation=RendezvousHash(), mailbox=Mailbox(1, overflow="reject")))
 
     board = system.spawn(Behaviors.singleton(Behaviors.of(Board, calls, life), lease=lease))
     system.client_receptionist().register_service(board)
@@ -270,7 +272,7 @@ def actors(bench: Bench) -> NodeProgram:
     first_fault = min((step.at for step in bench.plan.steps if not isinstance(step, faults.Leave)), default=inf)
     history = History(bench.observer, first_fault)
     calls = Calls(history, bench.sim.rng("calls"))
-    calls.slow_share = 0.3 if has_slow_clean_ups(bench.plan.seed) else 0.0
+    calls.slow_share = 0.6 if has_slow_clean_ups(bench.plan.seed) else 0.0
     traffic = history.add(Traffic(bench, calls, nodes))
     for invariant in INVARIANTS:
         history.add(invariant())

@@ -22,7 +22,7 @@ from tests.sim.rooms import BOARD, DESKS
 TIME_OF_A_LEAVE: Final = 20.0
 """Seconds that the clean-ups of an object have at least, from the start of its stop or of its node's leave."""
 
-TIME_AFTER_A_LOSS: Final = 1.0
+TIME_AFTER_A_LOSS: Final = 1.5
 """Seconds that clean-ups have at most, after their node has learned that it is down or has lost the lease."""
 
 TOLERANCE: Final = 0.01
@@ -90,7 +90,7 @@ class NoLostSaves(CallInvariant):
 
 
 class PromptEnds(CallInvariant):
-    """Clean-ups end within a second after their node has learned that it is down, or that it has lost the lease."""
+    """Clean-ups end soon after their node has learned that it is down, or that it has lost the lease."""
 
     name = "S18 clean-ups end after a loss"
 

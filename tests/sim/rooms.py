@@ -209,7 +209,9 @@ class Calls:
         """Take a random time to save, and record whether that has succeeded."""
         # A parent waits for its children, so two slow clean-ups of one object might not fit into a leave.
         was_slow = any(each.seconds in SLOW_CLEAN_UPS for each in instance.clean_ups)
-        is_slow = not was_slow and self.rng.random() < self.slow_share
+        # Rooms stop so often that they would otherwise hardly run.
+        share = self.slow_share / 3 if instance.target in ROOMS else self.slow_share
+        is_slow = not was_slow and self.rng.random() < share
         clean_up = CleanUp(instance, part, self.rng.choice(SLOW_CLEAN_UPS if is_slow else (0, 0, 0.2)))
         instance.clean_ups.append(clean_up)
 
