@@ -18,16 +18,13 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import takewhile
-from typing import TYPE_CHECKING, Any, Final
+from typing import Final
 
 import anyio
 
 from casty_trio._base.event_loop import current_time, delay_ctrl_c
 from casty_trio._base.logs import Log, RepeatLog
-
-if TYPE_CHECKING:
-    from casty_trio._actors.cell import ActorCell
-    from casty_trio._base.settings import Settings
+from casty_trio._base.settings import Settings
 
 REVIEW_INTERVAL: Final = 0.25
 """Seconds between two checks whether the running clean-ups are slow, or their node may have been removed."""
@@ -46,12 +43,14 @@ class CleanUpBudget:
     """The time for the clean-ups of one hosted actor, and of the actors below it. Times are scheduler times.
 
     Attributes:
+        is_hosted: False for the budget of any other actor, which never changes.
         extra_until: the end of the extra time; minus infinity unless a planned stop has started.
         replaced_at: when all clean-ups must have ended, because another node starts the actor.
         rest_until: when all clean-ups must have ended, because one of them has used up the extra time.
         running: the clean-ups that run now.
     """
 
+    is_hosted: bool = True
     extra_until: float = -math.inf
     replaced_at: float = math.inf
     rest_until: float = math.inf
@@ -69,6 +68,7 @@ class CleanUpBudget:
             limit.end_before_successor(at)
 
 
+@dataclass(eq=False, repr=False, slots=True)
 class CleanUps:
     """Watches the running clean-ups of one system, and logs the slow and the cancelled ones.
 
@@ -76,25 +76,24 @@ class CleanUps:
         leave_until: the latest end of an extra time that starts now. A leaving node sets it, to keep time for its moves.
         is_interrupted: whether a cancellation or a second Ctrl-C has ended all extra time.
         time_until_replaced: returns the seconds after which other nodes may start the hosted actors of this node.
+        running: the clean-ups that run now, the oldest first.
+        _cancelled: the paths of the actors whose clean-ups were cancelled and are not logged yet, by the text of the error.
     """
 
-    def __init__(
-        self, settings: Settings, log: Log, repeat_log: RepeatLog, call_later: Callable[[float, Callable[[], None]], object]
-    ) -> None:
-        self.leave_until: float = math.inf
-        self.is_interrupted: bool = False
-        self.time_until_replaced: Callable[[], float] = lambda: math.inf
-        self.running: dict[CleanUpLimit, None] = {}
-        self._settings = settings
-        self._log = log
-        self._repeat_log = repeat_log
-        self._call_later = call_later
-        self._is_review_due = False
-        self._cancelled: dict[str, list[str]] = {}  # the paths of the actors, by the text of their error
+    settings: Settings
+    _log: Log
+    _repeat_log: RepeatLog
+    call_later: Callable[[float, Callable[[], None]], object]
+    leave_until: float = math.inf
+    is_interrupted: bool = False
+    time_until_replaced: Callable[[], float] = lambda: math.inf
+    running: dict[CleanUpLimit, None] = field(default_factory=lambda: {})
+    _is_review_due: bool = False
+    _cancelled: dict[str, list[str]] = field(default_factory=lambda: {})
 
     def end_of_extra_time(self) -> float:
         """The end of the extra time for a planned stop that starts now."""
-        return min(current_time() + self._settings.sharding.time_to_work, self.leave_until)
+        return min(current_time() + self.settings.sharding.time_to_work, self.leave_until)
 
     def interrupt(self) -> None:
         """Limit all clean-ups to their usual time, now and in future."""
@@ -110,7 +109,7 @@ class CleanUps:
         """Forget a clean-up that has ended. ``error`` is the text for the log if it was cancelled, and else empty."""
         del self.running[limit]
         if error:
-            self._cancelled.setdefault(error, []).append(limit.cell.path)
+            self._cancelled.setdefault(error, []).append(limit.path)
 
         # The system may end before the next review.
         if not self.running:
@@ -119,7 +118,7 @@ class CleanUps:
     def _review_soon(self) -> None:
         if self.running and not self._is_review_due:
             self._is_review_due = True
-            self._call_later(REVIEW_INTERVAL, self._review)
+            self.call_later(REVIEW_INTERVAL, self._review)
 
     def _review(self) -> None:
         # A node that was paused, or is cut off from its store, may learn of its removal too late or never.
@@ -134,13 +133,13 @@ class CleanUps:
 
     def _warn_if_slow(self) -> None:
         now = current_time()
-        grace = self._settings.actors.grace
+        grace = self.settings.actors.grace
         old = takewhile(lambda limit: limit.started_at + grace <= now, self.running)
         slow = next((limit for limit in old if now < limit.extra_until and limit.place()), None)
         if slow is not None and self._repeat_log.allows("slow clean-ups", once_for="this node"):
             text = "clean-ups take more than %g s, and %d still run: %s waits %s. It is cancelled in %.0f s, see %s"
             left = slow.deadline - now
-            self._log.warning(text, grace, len(self.running), slow.cell.path, slow.place(), left, LEAVE_TIMEOUT)
+            self._log.warning(text, grace, len(self.running), slow.path, slow.place(), left, LEAVE_TIMEOUT)
 
     def _log_cancelled(self) -> None:
         cancelled, self._cancelled = self._cancelled, {}
@@ -149,32 +148,29 @@ class CleanUps:
             self._log.error("%s: %s", actors, error)
 
 
+@dataclass(eq=False, repr=False, slots=True)
 class CleanUpLimit:
     """The time limit of one clean-up, which starts now. Call `close` at its end.
 
-    Parameters:
-        cell: the actor.
-        seconds: the usual time.
-        place: describes where the clean-up waits; it returns an empty string if no code of the clean-up runs.
-        force_end: is called before another node starts the actor. It ends code that the scope of `apply_to` would not end.
+    Attributes:
+        path: the path of the actor.
+        _seconds: the usual time.
+        place: describes where the clean-up waits. It returns an empty string if no code of the clean-up runs.
+        _force_end: is called before another node starts the actor, to end code that the scope of `apply_to` would not end.
     """
 
-    @delay_ctrl_c
-    def __init__(
-        self, cell: ActorCell[Any], seconds: float, place: Callable[[], str], force_end: Callable[[], None] = lambda: None
-    ) -> None:
-        self.cell: ActorCell[Any] = cell
-        self.place: Callable[[], str] = place
-        self.started_at: float = current_time()
-        self._seconds = seconds
-        self._force_end = force_end
-        self._scope: anyio.CancelScope | None = None
-        self._replaced_at = math.inf
-        self._all = cell.runtime.clean_ups
+    _all: CleanUps
+    _budget: CleanUpBudget
+    path: str
+    _seconds: float
+    place: Callable[[], str]
+    _force_end: Callable[[], None]
+    started_at: float = field(default_factory=current_time)
+    _scope: anyio.CancelScope | None = None
+    _replaced_at: float = math.inf
 
-        hosted = next(filter(None, (each.policy.clean_up_budget() for each in (cell, *cell.parent.ancestors()))), None)
-        self._is_hosted = hosted is not None
-        self._budget = hosted or CleanUpBudget()
+    @delay_ctrl_c
+    def __post_init__(self) -> None:
         self._budget.running[self] = None
         self._all.add(self)
         self.end_before_successor(self._budget.replaced_at if self._all.time_until_replaced() > 0 else self.started_at)
@@ -201,10 +197,10 @@ class CleanUpLimit:
 
     def end_before_successor(self, at: float) -> None:
         """End the clean-up of a hosted actor by the time ``at``, even if it awaits more after its cancellation."""
-        if self._is_hosted and at < self._replaced_at:
+        if self._budget.is_hosted and at < self._replaced_at:
             self._replaced_at = at
             self.update()
-            self.cell.runtime.call_later(at - current_time(), self._force_end)
+            self._all.call_later(at - current_time(), self._force_end)
 
     @delay_ctrl_c
     def close(self, cancelled: str = "", setting: str = "") -> None:
@@ -219,7 +215,7 @@ class CleanUpLimit:
 
         # If each further clean-up of the actor hung for its usual time, too, they would outlast a leave.
         if cancelled and self.started_at + self._seconds < self.extra_until:
-            self._budget.rest_until = self.extra_until + SHARE_AFTER_EXTRA_TIME * self.cell.runtime.settings.grace
+            self._budget.rest_until = self.extra_until + SHARE_AFTER_EXTRA_TIME * self._all.settings.actors.grace
 
     def _explain(self, setting: str) -> str:
         if self._replaced_at < math.inf:

@@ -75,7 +75,8 @@ class Log:
 
         async def stop(_: Ctx) -> None:
             if self.stop_time:
-                await trio.sleep(self.stop_time)
+                with trio.CancelScope(shield=True):  # so that the actor outlasts the membership of a node that is down
+                    await trio.sleep(self.stop_time)
             self.running.remove(node)
 
         async def receive(ctx: Ctx, message: Msg) -> Behavior[Msg]:

@@ -143,7 +143,7 @@ MUTANTS = [
         "L14-setting",
         "a setting has no effect",
         "actors/test_events_and_settings.py::test_every_setting_is_read",
-        ("Supervision.run_post_stop", "....settings.hook_timeout", "1.0"),
+        ("ActorCell._close", "....settings.hook_timeout", "1.0"),
     ),
     mutant(
         "L15",
