@@ -67,6 +67,10 @@ class NoLostSaves(CallInvariant):
             return
 
         if not clean_up.has_saved:
+            # A node that is paused or cut off for long may have been replaced, although it has not learned that yet (S18).
+            if member_of(system_of(instance.life)).time_until_replaced() <= 0:
+                return
+
             since = min(instance.clean_ups[0].started_at, self._leaves.get(instance.life, inf))
             if trio.current_time() < since + TIME_OF_A_LEAVE - TOLERANCE:
                 self.fail(f"{clean_up} is cancelled; its time has started at {since:.3f} s", instance.life.node)

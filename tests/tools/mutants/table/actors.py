@@ -380,7 +380,7 @@ MUTANTS = [
     mutant(
         "L29-overtaken",
         "the end of a buffered stream overtakes its items, so the stream ends early without an error",
-        "sim/test_actors.py::test_actors_keep_their_guarantees_under_faults[32]",
+        "sim/test_actors.py::test_actors_keep_their_guarantees_under_faults[12]",
         ("_run_ahead", "await sender.flush(is_complete=problem is None and sender.error is None)", "None"),
     ),
     mutant(
