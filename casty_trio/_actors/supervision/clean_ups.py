@@ -34,8 +34,8 @@ MAX_NAMED: Final = 10
 
 LEAVE_TIMEOUT: Final = "ShardingSettings.leave_timeout"
 
-SHARE_AFTER_EXTRA_TIME: Final = 0.8
-"""The part of ``grace`` that an actor's further clean-ups share after one of them has used up the extra time."""
+LAST_SHARE: Final = 0.8
+"""The part of ``grace`` that clean-ups get when the time of a leave is used up. By default, the moves then have 1 s."""
 
 
 @dataclass(eq=False, slots=True)
@@ -93,7 +93,10 @@ class CleanUps:
 
     def end_of_extra_time(self) -> float:
         """The end of the extra time for a planned stop that starts now."""
-        return min(current_time() + self.settings.sharding.time_to_work, self.leave_until)
+        # Long work of one entity delays the stops in its whole shard until the end of a leave. These still get a short time.
+        now = current_time()
+        latest = max(self.leave_until, now + LAST_SHARE * self.settings.actors.grace)
+        return min(now + self.settings.sharding.time_to_work, latest)
 
     def interrupt(self) -> None:
         """Limit all clean-ups to their usual time, now and in future."""
@@ -215,11 +218,11 @@ class CleanUpLimit:
 
         # If each further clean-up of the actor hung for its usual time, too, they would outlast a leave.
         if cancelled and self.started_at + self._seconds < self.extra_until:
-            self._budget.rest_until = self.extra_until + SHARE_AFTER_EXTRA_TIME * self._all.settings.actors.grace
+            self._budget.rest_until = self.extra_until + LAST_SHARE * self._all.settings.actors.grace
 
     def _explain(self, setting: str) -> str:
         if self._replaced_at < math.inf:
             return "because another node may start the actor now, and a later save would overwrite newer data"
-        if self.extra_until > -math.inf:
+        if self.started_at + self._seconds < self.extra_until or self._budget.rest_until < math.inf:
             return f"because the time for a planned stop was over. If it does not hang, raise {LEAVE_TIMEOUT}"
         return f"because it took more than {self._seconds:g} s. If it does not hang, raise {setting}"

@@ -124,6 +124,18 @@ def test_leave_ends_in_time_and_keeps_all_tells_if_each_clean_up_hangs(host: str
     run(steps, "message resource hook", math.inf, host)
 
 
+def test_idle_actor_saves_after_its_neighbor_has_used_up_the_leave() -> None:
+    async def steps(cluster: Cluster) -> None:
+        await cluster.start(3)
+        cluster.systems[2].entity_ref("saver", "bob").tell("hang")
+        await trio.sleep(1)
+        cluster.sim.host("node-2").terminate()
+        await trio.sleep(30)
+        assert cluster.old.saved
+
+    run(steps, "hook", 2)
+
+
 def test_tells_move_behind_a_clean_up_that_starts_at_the_end_of_the_leave() -> None:
     async def steps(cluster: Cluster) -> None:
         await cluster.start(3)

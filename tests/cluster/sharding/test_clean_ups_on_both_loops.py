@@ -9,6 +9,7 @@ import anyio
 import pytest
 
 from casty_trio import ActorContext, ActorSystem, Behavior, Behaviors, Passivation
+from casty_trio.errors import ActorStoppedError
 from casty_trio.leases import Lease
 from casty_trio.testing import TestSystem
 from tests.cluster.sharding.saving_actors import KINDS, Database, Session, spawn
@@ -126,3 +127,27 @@ async def test_quick_save_follows_a_handler_that_the_loss_of_a_lease_has_cancell
         spawn(system, database, "resource hook", "singleton", lease=SingleUseLease()).tell("hang")
         await anyio.sleep(20)
     assert len(database.saved) == 2
+
+
+async def test_hook_of_the_phase_leave_reaches_the_entities_of_the_last_node() -> None:
+    database = Database(0)
+    async with TestSystem() as system:
+        system.spawn(Behaviors.sharded(Behaviors.of(Session, database)))
+        await system.proxy(Session, "ann").visit()
+        system.on_shutdown("leave", system.proxy(Session, "bob").visit)
+    assert len(database.saved) == 2
+
+
+async def test_clean_up_on_the_last_node_does_not_wait_for_a_singleton_that_has_stopped() -> None:
+    class RemoteDatabase(Database):
+        async def save(self) -> None:
+            with pytest.raises(ActorStoppedError, match="is leaving"):
+                await system.proxy(Session).visit()
+            await super().save()
+
+    database = RemoteDatabase(0)
+    async with TestSystem() as system:
+        system.spawn(Behaviors.singleton(Behaviors.of(Session, Database(0))))
+        spawn(system, database, "hook").tell("visit")
+        await anyio.sleep(1)
+    assert database.saved
