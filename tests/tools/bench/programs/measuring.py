@@ -1,5 +1,6 @@
 """Common parts of the measured programs: the amount of work, time and memory, and the printed result."""
 
+import gc
 import json
 import os
 import time
@@ -56,6 +57,9 @@ KIB_PER_PAGE = 4
 LOOP_VARIABLE = "BENCH_LOOP"
 """The environment variable with the event loop of a program and of its other processes: trio, asyncio or uvloop."""
 
+Period = tuple[float, float]
+"""A start and an end on the monotonic clock, which all processes of a machine share."""
+
 Result = dict[str, float]
 T = TypeVar("T")
 Arguments = TypeVarTuple("Arguments")
@@ -88,6 +92,19 @@ def measure_seconds(result: Result, key: str) -> Iterator[None]:
 def resident_kib(process: int | None = None) -> float:
     """The resident memory of this process or another one, in KiB."""
     return int(Path(f"/proc/{process or 'self'}/statm").read_text(encoding="ascii").split()[1]) * KIB_PER_PAGE
+
+
+def record_full_collections() -> list[Period]:
+    """Return a list that gets each further full garbage collection of this process."""
+    collections: list[Period] = []
+
+    def on_collection(phase: str, info: dict[str, int]) -> None:
+        if info["generation"] == 2:
+            started = time.monotonic() if phase == "start" else collections.pop()[0]
+            collections.append((started, time.monotonic()))
+
+    gc.callbacks.append(on_collection)
+    return collections
 
 
 def check(handled: int, expected: int) -> None:
