@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import argparse
 import random
+import signal
 import statistics
 import sys
 import tempfile
@@ -256,6 +257,9 @@ def main() -> None:
     parser.add_argument("--actors", type=int, default=1_000_000)
     parser.add_argument("--nodes", type=int, default=20, help="at least 3")
     options = parser.parse_args()
+
+    # SIGTERM acts like Ctrl-C, so that no node outlives this program.
+    signal.signal(signal.SIGTERM, lambda *_: signal.raise_signal(signal.SIGINT))
 
     folder = Path(tempfile.mkdtemp(prefix="million-"))
     print(f"the logs of the nodes are in {folder}")

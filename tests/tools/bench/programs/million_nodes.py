@@ -128,9 +128,12 @@ class Cluster:
         command += [f"--host={HOST}", f"--port={port}", f"--loop={os.environ.get(LOOP_VARIABLE, 'trio')}", *options]
         command += [f"--seed={HOST}:{seed}" for seed in seeds]
 
+        # Linux can divide the processor among process sessions. In a common one, all nodes would get one program's share.
         with (self._folder / f"{name}.log").open("wb") as log:
             process = self._stack.enter_context(
-                subprocess.Popen(command, cwd=ROOT, env=os.environ | variables, stdout=log, stderr=log)
+                subprocess.Popen(
+                    command, cwd=ROOT, env=os.environ | variables, stdout=log, stderr=log, start_new_session=True
+                )
             )
         self._stack.callback(process.kill)
         self.nodes.append(Node(name, port, process, status_file))
