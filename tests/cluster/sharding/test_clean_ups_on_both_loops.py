@@ -8,7 +8,7 @@ from collections.abc import AsyncIterable
 import anyio
 import pytest
 
-from casty_trio import ActorContext, ActorSystem, Behavior, Behaviors, Passivation
+from casty_trio import Actor, ActorContext, ActorSystem, Behavior, Behaviors, Passivation
 from casty_trio.errors import ActorStoppedError
 from casty_trio.leases import Lease
 from casty_trio.testing import TestSystem
@@ -151,3 +151,22 @@ async def test_clean_up_on_the_last_node_does_not_wait_for_a_singleton_that_has_
         spawn(system, database, "hook").tell("visit")
         await anyio.sleep(1)
     assert database.saved
+
+
+async def test_endless_local_task_does_not_fail_its_actor_while_the_last_entities_save(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    class Poller(Actor):
+        async def on_start(self) -> None:
+            self.ctx.start_soon(self._poll)
+
+        async def _poll(self) -> None:
+            while True:
+                await system.proxy(Session, "ann").visit()
+                await anyio.sleep(0.3)
+
+    async with TestSystem() as system:
+        system.spawn(Behaviors.sharded(Behaviors.of(Session, Database(2))))
+        await system.start(Poller)
+        await anyio.sleep(1)
+    assert not caplog.messages

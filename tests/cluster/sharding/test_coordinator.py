@@ -153,19 +153,19 @@ def test_move_that_takes_too_long_is_cancelled_at_the_target_first() -> None:
     coordinator = active_coordinator(idle_report(), RegionReport(TERM, 1, 0, True, True, ((0, EPOCH), (1, EPOCH))))
     assert MoveStarted(1, 3, 2) in coordinator.tick(1.0)
     report_ready(coordinator, 1.0, 1)
-    coordinator.tick(17.0)
+    coordinator.tick(27.0)
     assert phases(coordinator)[1] == (AssignmentPhase.CANCELLING, 3, 2)
     number = coordinator.assignments[1].number
-    coordinator.receive(17.0, 3, AssignmentsAck(TERM, number, (1,)))
+    coordinator.receive(27.0, 3, AssignmentsAck(TERM, number, (1,)))
     assert phases(coordinator)[1] == (AssignmentPhase.CANCELLING, 3, 2), "the owner is not asked"
-    coordinator.receive(17.0, 2, RegionReport(TERM, 2, number, True, True, ((0, EPOCH),)))
+    coordinator.receive(27.0, 2, RegionReport(TERM, 2, number, True, True, ((0, EPOCH),)))
     assert phases(coordinator)[1] == (AssignmentPhase.RETURNING, 3, 0)
 
 
 def test_move_from_a_leaving_node_is_not_cancelled() -> None:
     """S1: the entities of the node may need any time to end."""
     coordinator = coordinator_with_move()
-    coordinator.tick(17.0)
+    coordinator.tick(27.0)
     assert phases(coordinator)[1] == (AssignmentPhase.MOVING, 3, 2)
 
 

@@ -357,14 +357,14 @@ def test_an_entity_that_ignores_its_stop_message_is_stopped(caplog: pytest.LogCa
 
 
 def test_entity_that_hangs_in_its_stop_message_is_cancelled() -> None:
-    """S7: after ``stop_timeout`` and the grace period."""
+    """S7 and S17: after the time of a leave."""
 
     async def body(system: ClusteredActorSystem, region: Region, diary: Diary) -> None:
         send(region, "a", 1, passivate=True)
         await trio.sleep(0.1)
         started_at = trio.current_time() - 0.1
         assert await system.ask(region, actor_number("a"), timeout=100.0) == 2
-        assert trio.current_time() - started_at == pytest.approx(10 + 5)
+        assert trio.current_time() - started_at == pytest.approx(20)
 
     run(body, stop_message=Close(linger=math.inf))
 
