@@ -345,7 +345,7 @@ MUTANTS = [
         "L28-leave",
         "an endless call delays a leave",
         "node/objects/test_moves_with_running_calls.py::test_leave_cancels_only_the_calls_that_outlast_the_drain_timeout",
-        ("HostedActor.cancel_awaited_calls", "self.cancel_call(call)", "None"),
+        ("HostedActor.cancel_awaited_calls", "call.scope.cancel()", "None"),
     ),
     mutant(
         "L28-neighbour",
