@@ -20,6 +20,7 @@ import anyio
 from casty_trio import ApplicationError, ClusterClient, ClusteredActorSystem, Entity
 
 OWNERS = [f"owner-{number}" for number in range(10)]
+TOTAL = 100 * len(OWNERS)
 
 
 @dataclass
@@ -58,6 +59,19 @@ async def transfer_money(client: ClusterClient, transfers: int) -> None:
             await client.entity(Account, source, call_timeout=30).transfer(target, 5)
 
 
+async def check_total(client: ClusterClient) -> None:
+    # The last deposits may still be on the way, so a wrong total gets some time to become right.
+    deadline = anyio.current_time() + 60
+    while True:
+        total = sum([await client.entity(Account, owner, call_timeout=30).balance() for owner in OWNERS])
+        if total == TOTAL:
+            print(f"the total is {total}")
+            return
+        if anyio.current_time() > deadline:
+            raise RuntimeError(f"the total is {total}, but should be {TOTAL}")
+        await anyio.sleep(1)
+
+
 def stop(node: subprocess.Popen[bytes]) -> None:
     node.kill()
     node.wait()
@@ -70,6 +84,7 @@ async def main(store: Path) -> None:
     def connect() -> ClusterClient:
         return ClusterClient(system_name="bank", store=store, connect_timeout=30)
 
+    print("starting 3 nodes, for 2000 transfers")
     nodes = [start() for _ in range(3)]
     try:
         async with connect() as client, anyio.create_task_group() as tasks:
@@ -79,13 +94,11 @@ async def main(store: Path) -> None:
                 await anyio.sleep(1)
                 stop(nodes[number])
                 nodes[number] = start()
+                print(f"killed node {number + 1} of 3, and started a new one")
                 await anyio.sleep(4)
-        print("2000 transfers, and 3 nodes were killed")
+        print("all transfers are done")
         async with connect() as client:
-            total = 0
-            while total != 100 * len(OWNERS):  # the last deposits may still be on the way
-                total = sum([await client.entity(Account, owner).balance() for owner in OWNERS])
-        print(f"the total is {total}")
+            await check_total(client)
     finally:
         for node in nodes:
             stop(node)

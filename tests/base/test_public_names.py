@@ -26,6 +26,10 @@ def test_no_name_becomes_public_by_accident(module: ModuleType) -> None:
     assert names == set(module.__all__)
 
 
+def test_top_level_has_the_classes_that_programs_for_casty_import() -> None:
+    assert {"ClusterState", "EventStream", "ServiceEntry", "ServiceInstance", "TopologySnapshot"} <= set(casty_trio.__all__)
+
+
 def test_top_level_has_at_most_60_names() -> None:
     assert len(casty_trio.__all__) <= 60
 

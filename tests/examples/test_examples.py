@@ -12,14 +12,16 @@ import sys
 import threading
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import trio
 from trio.testing import MockClock
 
-from casty_trio import ActorSystem, Behaviors
+from casty_trio import ActorSystem, Behaviors, ClusterClient
 from casty_trio.stores import MemoryStore
 from casty_trio.testing import Simulation
+from examples import bank
 from examples.guides import online_users, totals
 from tests.cluster.membership.simulated_clusters import cluster, run
 from tests.helpers.run_program import run_program
@@ -97,6 +99,13 @@ async def test_table_of_totals_counts_each_event_once(autojump_clock: MockClock)
             table.add(stored)
     assert table.rows() == [("tea", 111)]
     table.close()
+
+
+async def test_bank_fails_if_its_total_stays_wrong(autojump_clock: MockClock) -> None:
+    client = Mock(ClusterClient)
+    client.entity.return_value.balance = AsyncMock(return_value=99)
+    with pytest.raises(RuntimeError, match="the total is 990, but should be 1000"):
+        await bank.check_total(client)
 
 
 def test_users_of_a_node_that_has_joined_again_are_online() -> None:
