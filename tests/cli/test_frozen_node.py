@@ -107,6 +107,7 @@ async def test_node_that_holds_the_gil_ends_and_prints_the_line(node: Node, has_
     assert re.search(r'program.py", line \d+ in harm', node.log.read_text())
     assert not (has_monitor and node.ready.exists())
     assert node.has_logged("move that work to the top level of its module") == has_monitor
+    assert node.has_logged("If you use a debugger, pass --frozen-after=inf") == has_monitor
 
 
 async def test_node_that_is_stopped_for_longer_than_the_limit_continues(node: Node) -> None:

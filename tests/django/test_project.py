@@ -155,3 +155,7 @@ def test_command_warns_of_locks_and_refuses_another_store(tmp_path: Path) -> Non
     output = Project(tmp_path).manage("casty_node", "--store", "other.db", code=1)
     assert "casty_trio.W001" in output
     assert "leave --store out" in output
+
+
+def test_threads_that_first_use_a_task_together_get_one_job(tmp_path: Path) -> None:
+    Project(tmp_path).play("first_use", "in_threads")

@@ -25,7 +25,7 @@ from casty_trio._cli.node.process import node_log
 from casty_trio._durable.entities.entity import Entity
 from casty_trio._node.system import ClusteredActorSystem
 from casty_trio._wire.serialization.types.message_types import signature_of
-from casty_trio._workflows.workflow import JobBase, is_workflow, workflow_class
+from casty_trio._workflows.workflow import JobBase, is_workflow, options_of, workflow_class
 from casty_trio.errors import SettingsError
 
 
@@ -101,6 +101,9 @@ def _check_constructor(name: str, cls: Any, usage: str) -> None:
 
 
 def _serve_all(module_name: str, members: dict[str, Any], system: ClusteredActorSystem) -> None:
-    for member in members.values():
+    served: list[str] = []
+    for name, member in members.items():
         system.serve(member)
-    node_log(system.node_id).info("serves %s from %s", ", ".join(members), module_name)
+        if not is_workflow(member) or options_of(member).role in (None, *system.self_node.roles):
+            served.append(name)
+    node_log(system.node_id).info("serves %s from %s", ", ".join(served) or "nothing", module_name)

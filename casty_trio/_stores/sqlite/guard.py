@@ -24,10 +24,13 @@ from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from itertools import count
 from pathlib import Path
-from typing import Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 if sys.platform == "linux":
     import fcntl
+else:
+    # Only Linux uses `_TwinLock`, but type checkers read it on each system.
+    fcntl: Any = None
 
 Inode: TypeAlias = tuple[int, int]
 """The numbers of a device and of a file on it."""
@@ -199,7 +202,7 @@ class _TwinLock:
 
     def is_locked(self, place: Bytes) -> bool:
         """Whether any process, including this one, has another lock on a range of bytes of the file."""
-        return self._call(fcntl.F_OFD_GETLK, fcntl.F_WRLCK, place) != fcntl.F_UNLCK
+        return bool(self._call(fcntl.F_OFD_GETLK, fcntl.F_WRLCK, place) != fcntl.F_UNLCK)
 
     def set_probe(self, place: Bytes) -> None:
         """Set a POSIX lock as a probe: if it is gone later, this process has lost the locks of SQLite, too."""
