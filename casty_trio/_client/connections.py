@@ -305,7 +305,8 @@ class ClientConnection(ABC):
             # After a planned end, messages are lost only if the node has not read them in time. After an error, they may be
             # lost, unless the node was leaving: then it still handles them.
             lost = link.timed_out if link.error is None else not node_leaves
-            if link.error is None and link.pending_bytes:  # the end of the link has interrupted a write
+            is_write_interrupted = link.error is None and link.pending_bytes > 0
+            if is_write_interrupted or link.may_have_missed_goodbye:
                 log.warning("the last messages for %s may not have arrived: %s", link.peer_name, link.reason)
             elif link.unconfirmed and lost:
                 log.warning("%d bytes written to %s may not have arrived: %s", link.unconfirmed, link.peer_name, link.reason)

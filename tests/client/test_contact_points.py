@@ -106,3 +106,14 @@ def test_failed_contact_point_is_dialled_last() -> None:
     contacts.mark_working(("b", 1))
     assert contacts.candidates() == (("b", 1), ("c", 1), ("a", 1))
     assert contacts.points == (("a", 1), ("b", 1), ("c", 1))
+
+
+def test_further_rounds_dial_only_members_that_stay_and_have_the_role() -> None:
+    """K3: a joining member counts, because it may be up by then."""
+    contacts = contact_points((("seed", 1),), 7)
+    joining = Member(1, "joining", 1, "n1", ("front",), MemberStatus.JOINING)
+    leaving = Member(2, "leaving", 1, "n2", ("front",), MemberStatus.LEAVING)
+    contacts.set_known_members([joining, leaving, member(3)], "front")
+    assert list(contacts.candidates()) == [("seed", 1)]
+    contacts._rounds = 2
+    assert list(contacts.candidates()) == [("seed", 1), ("joining", 1)]

@@ -18,7 +18,7 @@ class Delay(msgspec.Struct, frozen=True, array_like=True):
         node: the id of the node that has the message; None outside a cluster, or if it is unknown.
         waited_for: see `AskTimeoutError`.
         text: a clause for the error. Any client may read it.
-        details: the current method or message class of the actor, and its line. Only operators may read them.
+        details: the actor's current method or message class and its line, or the node's seeds. Only operators may read them.
     """
 
     node: str | None
