@@ -55,3 +55,30 @@ def test_failed_dials_are_logged_only_for_contact_points(caplog: pytest.LogCaptu
     for index in range(2):
         points = reconnect_to_another_member(index)
         assert set(re.findall(r"no connection to (node-\d)", caplog.text)) == points
+
+
+def test_silent_member_does_not_delay_the_dial_of_a_contact_point_that_returns() -> None:
+    hosts = [f"node-{number}" for number in range(1, 6)]
+
+    async def scenario(sim: Simulation) -> None:
+        async def serve(_: object, host: str) -> None:
+            async with make_node(sim, hosts.index(host) + 1, seed_nodes=[("node-1", PORT)]):
+                await trio.sleep_forever()
+
+        async with trio.open_nursery() as nursery:
+            for host in hosts:
+                nursery.start_soon(sim.host(host).run, serve)
+            await trio.sleep(8)
+            async with make_client(sim, 2) as client:
+                assert ("node-1", PORT) in client.contact_points[:3]
+                for host in hosts:
+                    sim.host(host).crash(reset=(host, PORT) in client.contact_points)
+                await sim.host("node-1").wait_ended()
+                await trio.sleep(0.2)
+
+                nursery.start_soon(sim.host("node-1").run, serve)
+                await trio.sleep(2)
+                assert len(client.members) == 1
+            nursery.cancel_scope.cancel()
+
+    simulate(scenario, 1)

@@ -30,6 +30,7 @@ async def test_new_node_tries_a_workflow_before_it_reports_an_old_pause(actor_fa
         await old.advance(60)
 
     async with TestSystem(store=old.store) as new:
+        await new.advance(60)  # as if it loaded a model first
         new.serve(Corrected)
         assert await new.workflow(Corrected, "1").result() == "receipt"
 
