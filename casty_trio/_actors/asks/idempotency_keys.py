@@ -131,9 +131,11 @@ def _digest(value: object, levels: int, only_given: bool) -> bytes:
         raise EncodeError(f"a call with an idempotency key has a value with more than {MAX_LEVELS} levels, or with a cycle")
     if isinstance(value, Enum):
         return _digest(value.value, levels - 1, only_given)
+
     if (fields := _fields_of(value)) is not None:
         content = b"d" + _class_name(value) + _digest_fields(value, fields, levels - 1, only_given)
     elif isinstance(value, Set):
+        # Equal sets may iterate in different orders, for example in two processes.
         content = b"e" + b"".join(sorted([_digest(item, levels - 1, only_given) for item in cast("Set[object]", value)]))
     elif isinstance(value, list | tuple | deque):
         content = b"l" + b"".join([_digest(item, levels - 1, only_given) for item in cast("Iterable[object]", value)])
@@ -143,6 +145,7 @@ def _digest(value: object, levels: int, only_given: bool) -> bytes:
         return _digest(cast("Any", value).get_secret_value(), levels - 1, only_given)
     else:
         content = _text_of(value).encode(errors="surrogatepass")
+
     return sha256(content).digest()
 
 
@@ -152,9 +155,11 @@ def _digest_fields(value: object, fields: Mapping[Any, Any], levels: int, only_g
     ``levels`` is the depth of nesting that is still allowed.
     """
     digests = {name: _digest(field, levels, only_given) for name, field in fields.items()}
+
     for name, default in defaults_of(class_of(value)).items():
         if name not in digests:
             continue
+
         if default.factory is None:
             is_default = digests[name] == _digest(default.value, levels, only_given)
         elif only_given and not _was_given(value, name, default):
@@ -165,6 +170,7 @@ def _digest_fields(value: object, fields: Mapping[Any, Any], levels: int, only_g
             is_default = empty is not None and digests[name] == _digest(empty, levels, only_given)
         if is_default:
             del digests[name]
+
     return b"".join(sorted({_digest(name, levels, only_given) + digest for name, digest in digests.items()}))
 
 

@@ -5,6 +5,9 @@ may need a timer, such as a heartbeat that renews its lock. So a due timer waits
 the handler of a timer that has fired during the wait, and each message, task and child that this handler causes, directly
 or not. An open ask or a stash may wait for any timer, so then all timers fire.
 
+The start time of a task would be simpler to compare than its cause. But a job that passes from one child to the next would
+then lose its heartbeat.
+
 The first timer that is due during the wait creates the `TimerHold`. An actor without timers pays nothing.
 """
 

@@ -16,6 +16,9 @@ reader                          sender                      unconfirmed items
 
 A tell can be lost in silence, but an ask cannot, and an ask follows every item sooner or later. So after a loss, either the
 reader sees a gap in the numbers, or a receipt fails here. Both end the stream with an error. Nothing is sent twice.
+
+Batches would delay tokens, and would send objects that have changed since their ``yield``. The author of the generator
+chooses the buffer, because only the author knows whether a ``yield`` lends something.
 """
 
 from __future__ import annotations
@@ -127,6 +130,7 @@ class BufferedSender:
         """Wait until all items are confirmed, or a receipt has failed.
 
         With ``is_complete``, the reader confirms the items as soon as they have arrived, and not when it has taken them.
+        Otherwise, a complete stream would keep its place in ``limit``, and a stop would turn it into an error.
         """
         self._ask_for_receipt()
         if is_complete and self._receipts:
