@@ -110,7 +110,7 @@ class Watches:
             self._ended = anyio.Event()
         await self._ended.wait()
 
-    def keep_adapter(self, number: int, adapter: object, now: float) -> None:
+    def keep_adapter(self, number: int, adapter: ActorRef[Any], now: float) -> None:
         """Record that an adapter was sent to another process, or was used by one. Forget the adapters beyond the limits."""
         adapters = self.adapters = self.adapters or OrderedDict()
         adapters[number] = adapter, now

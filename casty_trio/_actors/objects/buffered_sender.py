@@ -49,7 +49,7 @@ class Receipt(AskSlot):
     """
 
     def __init__(
-        self, runtime: BaseRuntime, reader: object, items: int, size: int, on_end: Callable[[Receipt], None]
+        self, runtime: BaseRuntime, reader: AskableRef[Any], items: int, size: int, on_end: Callable[[Receipt], None]
     ) -> None:
         super().__init__(runtime, reader, math.inf, runtime.clock())
         self.items: int = items
