@@ -97,6 +97,8 @@ class ClientFeed:
             try:
                 # Raises if a frame is too large, before the client gets the others and has to keep them.
                 await connection.link.wait_for_room(self._kind, max(self.all_frames(), key=len))
+
+                # The data may change while a frame waits for room, so the version is noted before the first one.
                 version = self.version
                 for frame in self.all_frames():
                     await connection.link.send(self._kind, frame)
@@ -111,6 +113,7 @@ class ClientFeed:
                     return
                 await anyio.sleep(RESEND_INTERVAL)
             else:
+                # The client may have gone meanwhile, and must not get an entry again.
                 if connection in self._versions:
                     self._versions[connection] = version
 

@@ -73,14 +73,17 @@ class SeedDiscovery:
                 errors: list[str] = []
                 await self._try("this node could not enter itself in the discovery", self._announce, errors)
                 seeds = await self._try("the lookup of the seeds failed", partial(ask_once, self._find), errors)
+
                 if not (errors or seeds or self._cluster.members):
                     self._cluster.log.seeds_looked_up(f"{self._find!r} has found no node")
                 else:
                     self._cluster.log.seeds_looked_up("; ".join(errors))
+
                 if seeds is not None:
                     found = seeds
                 if seeds is not None or not self._cluster.members:  # without a cluster, old seeds are better than none
                     self._cluster.set_seeds(found)
+
                 await self._pause(LOOKUP_RETRY if errors else FIRST_LOOKUP_INTERVAL)
 
     async def _pause(self, minimum: float) -> None:

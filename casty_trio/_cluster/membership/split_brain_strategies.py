@@ -424,11 +424,13 @@ class Downing:
         if self._strategy is None or exiting or not sides.down_if_staying():
             self._situation = self._relevant = None
             return
+
         self._stable_after = stable_after(self._settings, len(situation.members))
         relevant = _relevant_part(situation, sides)
         if self._situation is None or self._decided:
             self._unreachable_since = now
             self._may_lose_since = math.inf
+
         if relevant != self._relevant:
             self._changed_at = now
             self._decided = False
@@ -436,6 +438,7 @@ class Downing:
             needs_lease = decision.ask_lease is not None
             self._self_goes_down = situation.self_uid in decision.down and not needs_lease
             self._may_lose_since = min(self._may_lose_since, now) if self._self_goes_down or needs_lease else math.inf
+
         self._situation = situation
         self._relevant = relevant
 

@@ -74,6 +74,7 @@ async def ask_query(ask: Callable[[float], Awaitable[Any]], rng: Random, *, is_k
             failures = lasting_failures = 0
         except AskError as error:
             failures += 1
+            # These errors may pass, for example while the type starts, but they may also be permanent.
             lasting_failures += isinstance(error, ReplyNotSentError) or (
                 isinstance(error, UnknownActorError) and not is_known
             )

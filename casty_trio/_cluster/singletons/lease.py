@@ -88,11 +88,14 @@ class LeaseHolder:
         """Acquire or renew the lease."""
         requested_at = self._now()
         granted = await self._call("acquired", partial(self._lease.acquire, self._holder))
+
+        # The time counts from the request, because the lease may have been granted long before the reply arrived.
         until = requested_at + self._settings.lease_lost_after
         is_first = self._held_until == -math.inf
         left = until - self._now()
         if self._released.is_set() or self._is_lost or granted is None:
             return
+
         if not granted and is_first:
             self._report("acquired", "somebody else has it")
         elif not granted:
