@@ -188,11 +188,15 @@ def due_times(when: Recurrence, first: float, now: float) -> DueTimes:
         interval = _milliseconds(when)
         later = (round(now * 1000) - start) // interval
         return DueTimes(later + 1, (start + later * interval) / 1000, (start + (later + 1) * interval) / 1000)
+
     latest = first
     for number, time in enumerate(islice(_times_after(when, first), MAX_COUNTED), 1):
         if time > now:
             return DueTimes(number, latest, time)
         latest = time
+
+    # Too many times were missed to visit them all. Only the last one is still needed, so the search looks back from now, in
+    # a span that doubles until it contains a planned time.
     span = 60.0
     while now - span > latest and first_time(when, now - span) > now:
         span *= 2
@@ -240,17 +244,21 @@ def _check_expression(expression: str) -> None:
         raise SettingsError(
             f"the cron expression {expression!r} needs 5 fields, not {fields}: {form}. For seconds, use Every"
         )
+
     minute, hour, day, month, weekday = expression.split()
     try:
-        for parts in ((minute, hour, day, "*", weekday), ("*", "*", "*", month, "*")):  # each part is right by itself
+        # Day and month are checked apart, so that a date such as 30 February gets its own error below.
+        for parts in ((minute, hour, day, "*", weekday), ("*", "*", "*", month, "*")):
             CronSim(" ".join(parts), datetime.min)
     except (CronSimError, ValueError) as error:
         ranges = ". A range cannot wrap around: write 22-23,0-2 or SAT,SUN" if "-" in expression else ""
         raise SettingsError(f"the cron expression {expression!r} is wrong ({str(error).lower()}): {form}{ranges}") from None
+
     try:
         next(CronSim(expression, datetime(2000, 1, 1)))
     except (CronSimError, StopIteration):
         raise SettingsError(f"the cron expression {expression!r} never fires: none of its months has such a day") from None
+
     _check_steps(expression)
 
 

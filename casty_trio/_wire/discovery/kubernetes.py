@@ -257,12 +257,15 @@ class Kubernetes:
         pods = [(host, group) for group in groups for host in group.hosts(ready_only=self.ready_only)]
         if self.port is not None:
             return tuple(sorted({(host, self.port) for host, _ in pods}))
+
         found = {
             (host, each.port, each.name or "")
             for host, group in pods
             for each in group.ports or ()
             if each.port and each.protocol in (None, "TCP") and self.port_name in (None, each.name)
         }
+
+        # A service may also have other ports. The usual name of the nodes' port counts first, then its usual number.
         names = {name for _, _, name in found}
         usual = (names & {USUAL_PORT_NAME}) or {name for _, port, name in found if port == DEFAULT_PORT} or names
         if len(usual) > 1:
@@ -273,6 +276,7 @@ class Kubernetes:
         if pods and not found:
             wanted = "port" if self.port_name is None else f"port {self.port_name!r}"
             raise DiscoveryError(f"the service {self.service} has no {wanted} in any of its pods")
+
         return tuple(sorted((host, port) for host, port, name in found if name in usual))
 
 

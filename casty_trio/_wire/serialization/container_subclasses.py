@@ -63,8 +63,10 @@ class ContainerSearch:
                     if place.is_nested and cls is dict:
                         todo.append((place, list(chain.from_iterable(map(dict[object, object].values, group)))))
                     continue
+
                 if issubclass(cls, CONTAINERS) and cls not in place.declared and group[0] is not value:
                     return True
+
                 if cls not in self._places:
                     self._places[cls] = self._places_in(cls)
                 todo += [

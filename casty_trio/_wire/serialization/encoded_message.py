@@ -101,16 +101,20 @@ def find_extensions(body: bytes) -> list[tuple[int, int, int, int]]:
     position = 0
     size = len(body)
     while True:
+        # The items of an array or map follow its header, so a flat scan finds the refs at any depth.
         fixed = _FIXED.match(body, position)
         assert fixed is not None  # it also matches nothing
-        position = max(position, fixed.end())  # `position` is beyond the end if a string was cut off
+        # If a string was cut off, `position` is beyond the end. It has to stay there for the check after the loop.
+        position = max(position, fixed.end())
         if position >= size:
             break
+
         first = body[position]
         if first in _STRINGS:
             width = _STRINGS[first]
             position += 1 + width + int.from_bytes(body[position + 1 : position + 1 + width], "big")
             continue
+
         if first in _FIXED_EXTENSIONS:
             payload = position + 2
             length = _FIXED_EXTENSIONS[first]
@@ -122,10 +126,12 @@ def find_extensions(body: bytes) -> list[tuple[int, int, int, int]]:
             raise DecodeError("the message is incomplete or not MessagePack")
         if payload + length > size:
             break
+
         code = int.from_bytes(body[payload - 1 : payload], "big", signed=True)
         if code not in (TIMESTAMP, ZONED_TIME):
             found.append((position, code, payload, payload + length))
         position = payload + length
+
     if position != size:
         raise DecodeError("the message is incomplete")
     return found

@@ -42,7 +42,9 @@ def estimate_size(message: object, limit: float = MAX_MEASURED) -> int:
     """
     size = 0
     todo = [message]
-    seen: set[object] = set()  # the `id` of each object with parts, and those of the keys of each dict
+    # This has the `id` of each object with parts, and a tuple with the ids of the keys of each dict.
+    seen: set[object] = set()
+
     for value in todo:  # the list grows meanwhile
         measure = _measures.get(type(value)) or _learn(type(value))
         if isinstance(measure, int):
@@ -55,9 +57,11 @@ def estimate_size(message: object, limit: float = MAX_MEASURED) -> int:
             size += value.__sizeof__() + OBJECT_HEADER
             if size >= limit:
                 break
+
             todo += measure(value)
             if measure is _values and (keys := tuple(map(id, cast("Any", value)))) not in seen:
-                seen.add(keys)  # the rows of a table share their keys, also after decoding
+                # The rows of a table share their keys, also after decoding. So the same keys count only once.
+                seen.add(keys)
                 todo += cast("Any", value)
     return size
 
@@ -77,6 +81,7 @@ def _learn(kind: type) -> _Measure:
         measure = _values  # the garbage collector skips keys that are strings
     elif issubclass(kind, msgspec.Struct):
         measure = msgspec.structs.astuple  # it also skips structs with ``gc=False``
+
     if len(_measures) >= MAX_CACHED_CLASSES:
         _measures.clear()
     _measures[kind] = measure

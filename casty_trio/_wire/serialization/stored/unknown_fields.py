@@ -219,6 +219,7 @@ class _ObjectFinder:
         cls = generic_origin(declaring_class(info))
         values: dict[Any, Any] = dict(plain) if is_map(plain) else dict(enumerate[Any](plain))
         keys = field_keys(cls, info.fields, plain)
+
         content = list[Hashable]()
         for field in info.fields:
             if keys[field.name] in values:
@@ -227,6 +228,8 @@ class _ObjectFinder:
                     content.append((field.name, part))
             elif field.name not in (EXTRA, UNSET) and not _may_omit_fields(info):
                 self.missing.add((cls, field.name))
+
+        # msgspec writes the tag of a struct beside its fields, but the tag is no unknown field.
         if (tag := tag_key(cls)) is not None:
             values.pop(tag if is_map(plain) else 0, None)
         unknown = {key: value for key, value in values.items() if key not in removed_fields_of(cls)}
@@ -251,6 +254,7 @@ def _match(old_objects: list[_Object], new_objects: list[_Object]) -> list[tuple
     changed = list[tuple[_Object, _Object]]()
     gone = list[_Object]()
     added = defaultdict[Hashable, list[_Object]](list)
+
     for old in (each for each in old_objects if each.cls in classes):
         new = unmatched.pop((old.cls, old.place), None)
         if new is None:
@@ -259,6 +263,7 @@ def _match(old_objects: list[_Object], new_objects: list[_Object]) -> list[tuple
             (kept if new.content == old.content else changed).append((old, new))
     for new in unmatched.values():
         added[new.cls, new.content].append(new)
+
     _check_not_moved(changed, gone, added)
     return [*kept, *changed, *_match_moved(gone, added)]
 
@@ -293,13 +298,17 @@ def _match_moved(gone: list[_Object], added: dict[Hashable, list[_Object]]) -> l
     pairs = list[tuple[_Object, _Object]]()
     lost = list[_Object]()
     unexplained = dict(added)
+
     for key, twins in _by_content(gone).items():
         successors = added.get(key, [])
+        # Some of these equal objects are gone. If their unknown fields differ, nothing shows whose fields have to stay.
         if 0 < len(successors) < len(twins) and any(each.unknown != twins[0].unknown for each in twins):
             raise _refusal(next(each for each in twins if each.unknown))
         pairs += zip(twins, successors, strict=False)
         lost += twins[len(successors) :]
         unexplained[key] = successors[len(twins) :]
+
+    # A new object without a match may be a lost object that has changed. Its unknown fields must not be dropped (W12).
     new_classes = {each.cls for objects in unexplained.values() for each in objects}
     for old in lost:
         if old.unknown and old.cls in new_classes:

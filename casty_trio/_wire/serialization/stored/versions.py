@@ -188,6 +188,7 @@ def _upcast_fields(name: str, upcasters: tuple[Upcaster, ...], fields: object, v
             f"{name} was stored in version {version}, and this program knows {1 + len(upcasters)}: "
             "update this node before others store the new version, and never remove an upcaster"
         )
+
     for number, upcast in enumerate(upcasters[version - 1 :], version):
         try:
             fields = upcast(fields)

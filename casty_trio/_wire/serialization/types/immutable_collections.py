@@ -67,12 +67,16 @@ def _updated(node: _Node, changes: dict[Any, Any], used_bits: int) -> _Node:
         leaf = node | changes
         for key in (key for key, value in changes.items() if value is ABSENT):
             del leaf[key]
-        if len(leaf) <= MAX_LEAF_SIZE or used_bits >= sys.hash_info.width:  # keys with equal hashes cannot be split
+
+        # When all bits of the hash are used, the keys of a leaf have equal hashes, and no split could separate them.
+        if len(leaf) <= MAX_LEAF_SIZE or used_bits >= sys.hash_info.width:
             return leaf
         children: list[_Node] = [{} for _ in range(WIDTH)]
         changes = leaf
     else:
+        # Older versions share this branch, so only a copy may change.
         children = list(node)
+
     groups = defaultdict[int, dict[Any, Any]](dict)
     for key, value in changes.items():
         groups[(hash(key) >> used_bits) % WIDTH][key] = value

@@ -112,13 +112,17 @@ def restore_model(cls: Any, record: dict[str, Any]) -> Any:
             values[name] = record[name]
         else:
             values[name] = field.get_default(call_default_factory=True, validated_data=values)
+
     model = cls.__new__(cls)
     if _is_dataclass(cls):
         _set_attributes(model, values)
-        if hasattr(model, "__post_init__"):  # as for other dataclasses
+        # As for other dataclasses, ``__post_init__`` runs. It may change a value a second time, so the received values are
+        # set again.
+        if hasattr(model, "__post_init__"):
             model.__post_init__()
             _set_attributes(model, {name: values[name] for name in record})
         return model
+
     extra = record.get(EXTRA, {}) if cls.model_config.get("extra") == "allow" else None
     given = (values.keys() & record.keys()).difference(record.get(UNSET, ())).union(extra or ())
     _set_attributes(model, {"__dict__": values, "__pydantic_fields_set__": given})
@@ -302,10 +306,12 @@ def _without_parsers(node: Any, definitions: dict[str, Schema]) -> Any:
         return type(node)(_without_parsers(each, definitions) for each in node)
     if type(node) is not dict:
         return node
+
     schema: Schema = node  # pyright: ignore[reportUnknownVariableType] # the keys are not known either
     kind = schema.get("type")
     if not isinstance(kind, str):  # fields or choices, by their names
         return {key: _without_parsers(each, definitions) for key, each in schema.items()}
+
     # Without recursion and nested models, validation takes linear time, although pydantic tries the members of a union in
     # turn. Nested models are checked separately.
     if kind == "definition-ref":
@@ -315,7 +321,9 @@ def _without_parsers(node: Any, definitions: dict[str, Schema]) -> Any:
         return {"type": "is-instance", "cls": schema.get("generic_origin", schema["cls"])}
     if _is_parser(schema):
         return _without_parsers(schema.get("schema", {"type": "any"}), definitions)
+
     copy = {key: each for key, each in schema.items() if key not in ("ref", "validation_alias", "serialization", "metadata")}
+    # A default is a value of the program. It must not be taken for a schema, even if it is a dict.
     copy = {
         key: each if key in ("default", "function") else _without_parsers(each, definitions) for key, each in copy.items()
     }

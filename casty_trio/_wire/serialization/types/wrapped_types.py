@@ -53,6 +53,7 @@ def _pydantic_wrapper(cls: Any, annotation: Any) -> ValueConversion | None:
         return None
     if {pydantic.SecretStr, pydantic.SecretBytes, pydantic.Secret}.intersection(cls.__mro__):
         return _secret_wrapper(cls, _secret_type(annotation, cls))
+
     adapter = pydantic.TypeAdapter(annotation)
     if is_from_pydantic(cls) and adapter.core_schema["type"] == "datetime":  # JSON would keep only the offset of a zone
         return ValueConversion(
