@@ -66,6 +66,7 @@ async def _apply(store: StateStore, gateway: EntityGateway, after_commands: Afte
             for command, result in zip(batch, results, strict=True):
                 _report(gateway, command, result)
             return
+
     if len(batch) > 1:
         await _apply(store, gateway, after_commands, batch[: len(batch) // 2])
         await _apply(store, gateway, after_commands, batch[len(batch) // 2 :])

@@ -65,6 +65,7 @@ class BackgroundBatches(Generic[A, R]):
                 self._waiting.succeeded(batch)
                 for call, result in zip(batch, results, strict=True):
                     self._finish(call, Value(result))
+
         self._has_task = False
 
     def _finish(self, call: _Call[A, R], result: Outcome[R]) -> None:

@@ -106,10 +106,12 @@ class Saga:
         self._block = _Block.SUCCEEDED if error is None else _Block.FAILED if _is_failure(error) else _Block.HAS_BUG
         self._bug = error if self._block is _Block.HAS_BUG else None
         due = self._take_due()
+
         if self._loop.is_closing or self._block is _Block.HAS_BUG:
             if due and isinstance(error, Exception | None):
                 raise CancelledError  # the code after the block must not run as if the compensations had
             return
+
         is_cancelled = any(isinstance(each, CancelledError) for each in leaf_errors(error))
         self._loop.has_compensated_cancellation |= is_cancelled  # `asyncio.gather` does not wait for the compensations
         if due:
@@ -118,6 +120,7 @@ class Saga:
             task.add_done_callback(outcome.set)
             await outcome.wait(on_cancel=lambda: None)
             task.result()
+
         # Also with nothing to undo: the outcome of a timeout must not depend on the step in which it expires.
         self._loop.compensated |= {id(each): each for each in leaf_errors(error) if not isinstance(each, ApplicationError)}
         self._loop.has_compensated_cancellation |= is_cancelled  # again, because a timer may have fired meanwhile
@@ -174,6 +177,7 @@ class Saga:
                     raise
                 self._loop.warn(f"a compensation has failed with {describe_error(error)}")
                 errors.append(error)
+
         if errors:
             raise errors[0] if len(errors) == 1 else ExceptionGroup("several compensations have failed", errors)
 

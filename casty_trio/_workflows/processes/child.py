@@ -86,6 +86,7 @@ def set_up(reports: Connection, lifeline: Connection) -> None:
         withheld_from_forks.add(reports)
     if sys.platform == "linux":
         # The kernel itself kills the process group when the pipe closes, so a step that holds the GIL cannot delay that.
+        # `PR_SET_PDEATHSIG` would miss grandchildren, and would fire when the starting thread ends.
         fcntl = import_module("fcntl")
         fcntl.fcntl(lifeline, fcntl.F_SETOWN, -os.getpid())
         fcntl.fcntl(lifeline, fcntl.F_SETSIG, signal.SIGKILL)
@@ -127,13 +128,17 @@ def prepare(node: NodeConfiguration, function: bytes) -> None:
             for alias in node.databases.keys() & settings.DATABASES.keys():
                 settings.DATABASES[alias]["NAME"] = node.databases[alias]
             import_module("django").setup()
+
     load(function)
-    for logger in _all_loggers():  # the node has the handlers that these imports have added, too
+
+    # The node also has the handlers that these imports have added, so they would emit each record twice.
+    for logger in _all_loggers():
         logger.handlers = [_reports] if logger is logging.root else []
         logger.propagate = True
         logger.disabled = False
     for name, level in node.levels.items():
         logging.getLogger(name).setLevel(level)
+
     # Sentry sees records without a handler, here and again in the node. The names depend on its version.
     for name in ("ignore_logger", "ignore_logger_for_events", "ignore_logger_for_sentry_logs"):
         if ignore := getattr(sys.modules.get("sentry_sdk.integrations.logging"), name, None):

@@ -1,7 +1,8 @@
 """One child process, as its node sees it.
 
 Each child is the only worker of a pool of Pebble. The workers of a larger pool share pipes and locks, so one that is killed
-at the wrong moment would fail the steps of all others.
+at the wrong moment would fail the steps of all others. The pool of anyio cannot replace a worker, and sends results through
+standard output, to which C code may write.
 """
 
 from __future__ import annotations

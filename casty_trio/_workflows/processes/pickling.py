@@ -79,15 +79,18 @@ def _copier_of(error: BaseException) -> Callable[[], BaseException]:
     if isinstance(error, BaseExceptionGroup):
         group = cast("BaseExceptionGroup[BaseException]", error)
         return partial(BaseExceptionGroup[BaseException], group.message, group.exceptions)
+
     # `pickle` calls the constructor with `args`, which is wrong for most classes that have their own.
     attributes = {**fields_of(cast("Exception", error)), "args": error.args}
     without_constructor = partial(_new_error, cls, attributes)
     with suppress(Exception):
         if describe_error(load(pickle.dumps(without_constructor))()) == text:
             return without_constructor
+
     with suppress(Exception):  # classes in C, such as `OSError`, need their constructor
         if describe_error(load(pickled := pickle.dumps(error))) == text:
             return partial(load, pickled)
+
     if isinstance(error, ApplicationError | RetryAfter):
         return partial(LoopMistake, f"process=True cannot pickle {text}: give it only plain data, and a top-level class")
     base = NonRetryableError if isinstance(error, NonRetryableError) else Exception

@@ -159,6 +159,7 @@ class RateLine:
                     self._gateway.log.warning("rate", text, self._name, describe_error(error))
                 await anyio.sleep(RETRY.delay(failures, self._runtime.env.rng))
                 continue
+
             if delay is None:
                 return
             failures = 0
@@ -200,14 +201,17 @@ class RateLine:
         loan = self._loan
         took = self._now() - sent
         self._valid_until, self._loan = sent + loan, max(MIN_LOAN, 4 * min(took, REPORT_TIMEOUT))
+
         permits = max(0, grant.permits - len(self._used))  # steps have used them while the report was under way
         del self._held[permits:]  # the entity has moved, or the loan had expired
+
         if took < loan / 2:
             new = self._waiting[: permits - len(self._held)]
             del self._waiting[: len(new)]
             self._held += new
             for permit in new:
                 permit.granted.set()
+
         if self._held:
             return 0.0 if permits > len(self._held) else loan / 2 - took
         return grant.delay if may_take and not permits else 0.0

@@ -41,6 +41,8 @@ class LostContactGuard:
         Raises:
             StoreUnavailableError: this node does not reach the store either.
         """
+        # The owner cannot tell by itself, because the reply to its last take may be lost. One run is enough, because it
+        # would be blocked for as long as the loss lasts.
         for uid in sorted(self._cluster.store.stalled_members):
             owned = await self._calls.attempt("owned_kinds", partial(self._calls.store.runs.owned_kinds, uid))
             if not owned.isdisjoint(served):

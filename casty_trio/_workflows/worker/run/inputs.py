@@ -61,19 +61,26 @@ class RunInputs:
             return await self._end_now(transaction, events, End("cancelled", decode_outcome(row.kind, None)))
         if is_cancelled_by_force(events):
             return await self._end_now(transaction, events, forced_end(row.kind))
+
         transaction.is_cancel_pending = not transaction.state.cancels and any(each.action == "cancel" for each in events)
         await self._load(transaction, events)
+
         transaction.has_more_events = True
         transaction.take_results()
         transaction.respond()
+
+        # Timers and events apply in the order of their times, so a message that was stored in time wins against its
+        # timeout, even after an outage.
         for each in events:
             transaction.fire_timers(math.nextafter(each.at, 0.0))
             await self._deliver(transaction, each)
             transaction.respond()
+
         transaction.has_more_events = False
         transaction.end_backoffs()
         transaction.fire_timers(transaction.now)
         transaction.respond()
+
         transaction.fail_interrupted_job()
         await self._check_calls(transaction)
         return None
@@ -190,6 +197,7 @@ class RunInputs:
             self._check_calls_at = now + min(max(FIRST_CALL_CHECK, now - oldest), MAX_CALL_CHECK)
             if now < oldest + FIRST_CALL_CHECK:
                 return
+
             state.set_aside = await self._set_aside.contains(call_prefix(journal.run_id))
             if state.set_aside:
                 state.tried_by += (self._gateway.runtime.uid,)

@@ -31,18 +31,21 @@ def complete(
     if execution is not None and execution.warnings:
         _warn(transaction, execution.warnings)
         execution.warnings.clear()
+
     if execution is not None and execution.phase is ENDED and not _waits_for_children(transaction):
         end = execution.end
     transaction.commit.entries = [encode_record(entry) for entry in transaction.entries]
     if end is not None:
         _end(transaction, end)
         return
+
     transaction.pause_interrupted_steps()
     has_work = False
     if pause is not None:
         _pause(transaction, pause)
     elif execution is not None:
         has_work = _plan_steps(transaction, may_start_steps)
+
     transaction.record_starts()
     transaction.summarize()
     transaction.state.tried_by = (
@@ -145,15 +148,18 @@ def _end(transaction: WorkflowTransaction, end: End) -> None:
         secrets = transaction.reporter.secrets
         outcome = replace(end.outcome, text=secrets.mask_text(end.outcome.text))
         end = End(end.status, outcome, secrets.mask_text(end.reason), secrets.mask_error(end.error))
+
     commit.status = end.status
     commit.reason = short_text(end.reason)
     commit.outcome = encode_record(RunOutcome.of(end.outcome))
     transaction.defer(transaction.attempts.cancel_all)
+
     unread: list[bytes] = []
     for message in transaction.run.inbox.messages() if state.unread else ():
         unread.append(message.body)
         commit.removed_messages.append(message.number)
     transaction.defer(transaction.reporter.report_end, end, unread)
+
     if end.error is not None and checksum_of(end.outcome) != state.traced_error:
         keep_traceback(state, end.error)
     transaction.state = WorkflowState(
