@@ -94,7 +94,8 @@ def _copier_of(error: BaseException) -> Callable[[], BaseException]:
     if isinstance(error, ApplicationError | RetryAfter):
         return partial(LoopMistake, f"process=True cannot pickle {text}: give it only plain data, and a top-level class")
     base = NonRetryableError if isinstance(error, NonRetryableError) else Exception
-    return partial(_imitate_error, cls.__module__, cls.__name__, base, text.partition(": ")[2])
+    _, _, message = text.partition(": ")
+    return partial(_imitate_error, cls.__module__, cls.__name__, base, message)
 
 
 def _new_error(cls: type[BaseException], attributes: dict[str, object]) -> BaseException:
