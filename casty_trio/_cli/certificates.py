@@ -52,17 +52,20 @@ def run(options: argparse.Namespace, env: Env) -> None:
         OSError: a file cannot be read or written.
     """
     is_authority = options.role == "authority"
-    file_name = options.role if options.name is None else options.name  # "" is refused: a variable may not be set
+    # An empty name does not get the default, but is refused: it may come from a shell variable that is not set.
+    file_name = options.role if options.name is None else options.name
     for name in (file_name,) if is_authority else (file_name, options.cluster):
         if not _FILE_NAME.fullmatch(name):
             raise SettingsError(
                 f"{name!r} is not a valid name for a certificate: use 1 to 64 letters, digits, dots, dashes or underscores"
             )
     check_count("--days", options.days, 1)
+
     now = datetime.fromtimestamp(env.wall_time(), UTC)
     if is_authority:
         _write(options.out, "ca", make_authority(file_name, at=now, days=options.days))
         return
+
     authority = CertifiedKey(*(read_secret_file(f"{file} in --ca", options.ca / file) for file in ("ca.pem", "ca.key")))
     uri = certificate_uri(options.cluster, options.role, options.name or "")
     name = options.name or f"any {options.role} of {options.cluster}"

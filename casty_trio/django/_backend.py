@@ -90,6 +90,7 @@ class TaskBackend(BaseTaskBackend):
         """Return the messages of Django's system checks."""
         if not apps.apps.is_installed(APP):
             return [checks.Error(f"{APP!r} is missing in INSTALLED_APPS", id="casty_trio.E001")]
+
         try:
             read_options(self.queues, self.options)
             is_in_memory = connection().vendor == "sqlite" and connection().is_in_memory_db()  # as in settings for tests
@@ -97,6 +98,7 @@ class TaskBackend(BaseTaskBackend):
                 store()
         except SettingsError as error:
             return [checks.Error(f"TASKS[{self.alias!r}]: {error}", id="casty_trio.E002")]
+
         mode = connection().settings_dict["OPTIONS"].get("transaction_mode") or "DEFERRED"
         if connection().vendor == "sqlite" and mode.upper() == "DEFERRED" and not is_in_memory:
             problem = 'a transaction that reads first fails with "database is locked" if a node writes meanwhile'

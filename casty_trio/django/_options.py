@@ -36,6 +36,7 @@ def read_options(queues: Collection[str], given: Mapping[str, Any]) -> TaskOptio
     """Check the settings of a backend, or raise a `SettingsError`."""
     for name in given.keys() - DEFAULTS.keys():
         raise SettingsError(f"the backend has no option {name!r}: its options are {', '.join(DEFAULTS)}")
+
     options = {**DEFAULTS, **given}
     check_count("ATTEMPTS", options["ATTEMPTS"], 1, MAX_HISTORY)
     check_given("BACKOFF", options["BACKOFF"], Backoff)
@@ -43,7 +44,9 @@ def read_options(queues: Collection[str], given: Mapping[str, Any]) -> TaskOptio
     for name in ("TIMEOUT", "RETENTION"):
         options[name] = as_seconds(options[name])
         check_seconds(name, options[name], positive=True)
+
     limits: dict[str, int] = options["LIMITS"]
+    # "default" comes first, because the first queue becomes the default queue of each task's job.
     names = sorted(queues or {"default", *limits}, key=lambda name: (name != "default", name))
     for name in limits.keys() - names:
         raise SettingsError(f"LIMITS names the queue {name!r}: add it to QUEUES")

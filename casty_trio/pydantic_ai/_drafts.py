@@ -155,6 +155,7 @@ class DraftPublisher:
             if not is_complete:
                 self._parts.clear()
             self._publish()
+
         if failure is not None:
             raise failure
 

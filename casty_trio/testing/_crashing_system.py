@@ -201,6 +201,7 @@ class Process:
                     raise
             finally:
                 self._calls.remove(scope)
+
             if not node.has_crashed:
                 raise SystemClosedError("the node of the scenario has ended")
 

@@ -167,11 +167,13 @@ class ClockedLoop(asyncio.SelectorEventLoop):
                 if cushion == shortest and not ready and not waiter.done():
                     waiter.set_result(None)
             return ready
+
         clock = self.mock_clock
         deadline = self._next_deadline()
         sleep = min(clock.deadline_to_sleep_time(deadline), MAX_SLEEP)
         if deadline == math.inf or sleep <= clock.autojump_threshold:
             return select(sleep)
+
         ready = select(clock.autojump_threshold)
         if not ready:
             clock.jump(max(0.0, deadline - self.time()))

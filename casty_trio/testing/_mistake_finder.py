@@ -71,11 +71,16 @@ class MistakeFinder:
     def _run_loop(self, execution: Execution, change: Callable[[], object]) -> None:
         watched = self._watched[execution]
         run_id = execution.journal.run_id
+
+        # The snapshots date from when `run` last started to wait, so `run` itself has not made these changes.
         for name, snapshot in watched.snapshots.items():
             if snapshot.has_changed:
                 self._changed.setdefault((type(watched.workflow), run_id, name), (execution, snapshot.collection))
+
         self._run_with_profile(partial(execution.loop.run, change))
         watched.snapshots = _take_snapshots(watched.workflow)
+
+        # A change is lost only if a replay has another object in that place. A fake stays the same object.
         for name, snapshot in watched.snapshots.items():
             changed_in, collection = self._changed.get((type(watched.workflow), run_id, name), (execution, None))
             if changed_in is not execution and collection is not snapshot.collection:

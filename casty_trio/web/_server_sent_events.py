@@ -222,6 +222,7 @@ def _last_event_id(request: Request, default: int) -> int:
 
 async def _messages(events: Events, follow: Callable[[int], Events], path: str) -> AsyncGenerator[ServerSentEvent]:
     yield ServerSentEvent(retry=RETRY)
+
     while True:
         try:
             number, event = await anext(events)

@@ -34,15 +34,18 @@ def add_schedule_commands(add: AddCommand) -> None:
 
 async def _list(options: argparse.Namespace, env: Env) -> None:
     check_count("--limit", options.limit, 1)
+
     found = list[ScheduleRow]()
     after: str | None = options.after
     async with create_client(options, env) as client:
+        # One row beyond the limit shows whether there are more.
         while after is not None and len(found) <= options.limit:
             page = await client.inspector.schedules(prefix=options.prefix, after=after)
             if page.store_error:
                 raise StoreUnavailableError(page.store_error)
             found += page.schedules
             after = page.after
+
     shown = found[: options.limit]
     header = ["SCHEDULE", "WORKFLOW", "WHEN", "LAST RUN", "NEXT RUN", ">STARTED", ">SKIPPED"]
     write_rows(options, "schedules", msgspec.to_builtins(shown), header, map(_row, shown))

@@ -83,11 +83,13 @@ async def list_workflows(options: argparse.Namespace, env: Env) -> None:
     if options.json:
         write_json(msgspec.to_builtins(found))
         return
+
     rows = [
         [f"{row.type}/{row.id}", row.status, time_text(row.started), row.key, row.reason or ", ".join(row.waits_for)]
         for row in found.workflows
     ]
     write_table(["WORKFLOW", "STATUS", "STARTED", "KEY", "REASON OR WAIT"], rows)
+
     totals = [f"{total} {status}" for status in COUNTED_STATUSES if (total := total_of(found, [status]))]
     if totals:
         sys.stderr.write(f"In the store: {', '.join(totals)}\n")
@@ -108,11 +110,13 @@ async def _read(options: argparse.Namespace, env: Env, type_name: str, before: i
 
 
 async def act(action: WorkflowAction, options: argparse.Namespace, env: Env) -> None:
-    options.entity = options.entity or ""  # argparse would pass an empty default to `_not_empty`
+    # The empty string cannot be the argument's default, because argparse would pass it to `_not_empty`.
+    options.entity = options.entity or ""
     flags = {name: True for name in ("force", "accept_stored") if getattr(options, name, False)}
     if options.all:
         await _act_on_all(action, flags, options, env)
         return
+
     if options.reason or _filters(options) or "/" not in options.entity:
         raise SettingsError("write TYPE/ID for one workflow, or [TYPE] --all for all that match the filters")
     async with create_client(options, env) as client:
@@ -122,6 +126,7 @@ async def act(action: WorkflowAction, options: argparse.Namespace, env: Env) -> 
             "cancel": client.inspector.cancel,
         }
         await methods[action](*split_entity(options.entity), **flags)
+
     if options.json:
         write_json({"workflow": options.entity, "action": action})
     else:
@@ -131,15 +136,20 @@ async def act(action: WorkflowAction, options: argparse.Namespace, env: Env) -> 
 async def _act_on_all(action: WorkflowAction, flags: dict[str, Any], options: argparse.Namespace, env: Env) -> None:
     if "/" in options.entity:
         raise SettingsError("--all takes only a type, without an id: use --prefix to select ids")
+
+    # The user confirms the list as it was read. `as_of` spares the workflows that start or change after that.
     as_of = None
     if not options.yes:
         page = await _read(options, env, options.entity, 0, 1)
         as_of = page.as_of
-        _confirm(action, page, options)  # no client is open meanwhile, because this blocks the loop
+        # The question blocks the event loop, so no client is open meanwhile.
+        _confirm(action, page, options)
+
     async with create_client(options, env) as client:
         method = getattr(client.inspector, f"{action}_all")
         reason = options.reason or UNSET
         changed = await method(options.entity or UNSET, as_of=as_of, reason=reason, **flags, **_filters(options))
+
     if options.json:
         write_json({"count": changed, "action": action})
     else:

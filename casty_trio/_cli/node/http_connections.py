@@ -107,9 +107,11 @@ class HttpConnections:
                     self._log.warning("accept", "cannot accept HTTP connections: %s", cause)
                     await anyio.sleep(ACCEPT_PAUSE)
                 continue
+
             connection = _Connection(stream, self._wait_for_turn, self._log)
             self._open[connection] = None
             tasks.start_soon(self._serve, connection)
+
             if len(self._open) > MAX_CONNECTIONS:
                 # If new connections were refused instead, silent ones could keep the probes out.
                 replaced = self._select_replaced()
@@ -220,10 +222,12 @@ class _Connection:
 
     async def _respond(self, app: ASGIApp, scope: Scope, request: _Request) -> None:
         try:
+            # Requests take turns, but a probe on a new connection goes first, so that a flood cannot make it time out.
             is_first = self._is_new
             self._is_new = False
             if not (is_first and scope["path"] in PROBES):
                 await self._wait_for_turn()
+
             request.has_started = True
             try:
                 await app(scope, request.receive, request.send)

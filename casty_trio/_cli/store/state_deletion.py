@@ -60,6 +60,7 @@ def delete_actors(options: argparse.Namespace, env: Env) -> None:
     async def delete(store: StateStore) -> None:
         # The outbox comes first, because nodes turn its rows into messages and runs.
         discarded = await store.discard_outbox(*(key or (options.entity, None)))
+
         keys = await _find_entities(store, options.entity) if key is None else [key]
         deleted = set[tuple[str, str]]()
         behind = set[str]()
@@ -69,10 +70,13 @@ def delete_actors(options: argparse.Namespace, env: Env) -> None:
                 deleted.add(each)
         for projection in sorted(behind):
             sys.stderr.write(MISSED_EVENTS.format(projection=projection, name=options.entity))
+
         has_deleted_runs = await _delete_workflows(store, *(key or (options.entity, None)))
         if not (deleted or has_deleted_runs or discarded):
             raise SettingsError(f"{options.store} has no state of {options.entity}")
-        actors = {each for each in deleted if each[0] != storage.KIND}  # no node confirms a row of shared data
+
+        # No node confirms the deletion of a row of shared data, so the command does not wait for those.
+        actors = {each for each in deleted if each[0] != storage.KIND}
         if unconfirmed := await _wait_forgotten(store, actors):
             sys.stderr.write(UNCONFIRMED.format(name=options.entity, count=unconfirmed))
 

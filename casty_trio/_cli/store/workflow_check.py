@@ -86,10 +86,12 @@ def _check(options: argparse.Namespace, env: Env) -> int:
     for name in options.program:
         program.add(name)
     checked, findings, warnings = use_store(options, partial(_replay_all, program))
+
     if options.json:
         workflows = [each._asdict() for each in findings]
         write_json({"checked": checked, "workflows": workflows, "warnings": [each._asdict() for each in warnings]})
         return int(bool(findings))
+
     width = terminal_width()
     for each in findings:
         write_lines([printable(f"{each.type}/{each.id}") + " (paused already)" * (each.status == "paused")])
@@ -97,6 +99,7 @@ def _check(options: argparse.Namespace, env: Env) -> int:
         write_lines([*wrapped_lines("  reason  ", cause, width), *wrapped_lines("  remedy  ", each.remedy, width), ""])
     for name, workflow_id, warning in warnings:
         write_lines([printable(f"{name}/{workflow_id}"), *wrapped_lines("  warning  ", warning, width), ""])
+
     for name, total in checked.items():
         continuing = total - sum(each.type == name for each in findings)
         summary = f"{continuing:,} of {count(total, 'unfinished workflow')} would continue"

@@ -30,14 +30,18 @@ class Command(FlushCommand):
                     f"Waiting tasks stay in their own database. `flush --database {database.alias}` empties it."
                 )
             return
+
         # Django's command does not report the reply to its own question.
         if options["interactive"] and input(QUESTION.format_map(database.settings_dict)) != "yes":
             self.stdout.write("Flush cancelled.")
             return
-        tables = existing_tables()  # after a read in the transaction, SQLite would not wait for another writer
+
+        # The tables are listed before the transaction. After a read in it, SQLite would not wait for another writer.
+        tables = existing_tables()
         with transaction.atomic(database.alias):
             _remove_runs(tables)
             super().handle(**{**options, "interactive": False, "inhibit_post_migrate": True})
+
         # As in Django, the receivers run after the commit, and only if there are tables.
         if not options.get("inhibit_post_migrate") and database.introspection.django_table_names(only_existing=True):
             management_sql.emit_post_migrate_signal(options["verbosity"], options["interactive"], database.alias)
