@@ -76,7 +76,7 @@ def delete_actors(options: argparse.Namespace, env: Env) -> None:
             raise SettingsError(f"{options.store} has no state of {options.entity}")
 
         # No node confirms the deletion of a row of shared data, so the command does not wait for those.
-        actors = {each for each in deleted if each[0] != storage.KIND}
+        actors = {(kind, entity_id) for kind, entity_id in deleted if kind != storage.KIND}
         if unconfirmed := await _wait_forgotten(store, actors):
             sys.stderr.write(UNCONFIRMED.format(name=options.entity, count=unconfirmed))
 
