@@ -156,10 +156,13 @@ class ClientConnection(ABC):
         while self._buffer:
             message = self._buffer.first
             ask = self._asks.open.get(message.ask)
-            if ask is not None and ask.repeated and self._asks.is_old(ask):  # the client's machine was suspended
+
+            # The timer that ends an old retry is late if the client's machine was suspended.
+            if ask is not None and ask.repeated and self._asks.is_old(ask):
                 self._buffer.remove_first()
                 self._asks.end_old(ask)
                 continue
+
             try:
                 link.write(message.kind, message.body)
             except (LinkClosedError, LinkFullError):
@@ -170,6 +173,7 @@ class ClientConnection(ABC):
             else:
                 self._buffer.remove_first()
             finally:
+                # `Link.wait_for_room` lets its caller write ahead of the waiting senders, which is meant for one message.
                 link.end_turn()
 
     def _end_backlog(self, needs_link: Callable[[BufferedMessage], bool]) -> None:
@@ -295,13 +299,16 @@ class ClientConnection(ABC):
         link = self.link
         node_leaves = self._active_link is None
         self.link = self._active_link = None
+
         if link is not None:
+            # The queue of the link is older than the buffer, so its messages come first.
             unsent = [(kind, bytes(body)) for kind, body in link.take_unsent() if kind in messages.ASK_FRAMES]
             unsent += [(message.kind, message.body) for message in self._buffer.take()]
             waiting = [buffered_message(*frame) for frame in unsent if not ends_node_ask(*frame)]
             # A request about workflows fails like a sent one, because its caller may be able to use the store instead.
             waiting = [message for message in waiting if message.kind != FrameKind.RUN_REQUEST]
             self._buffer.put_first(message for message in waiting if not message.ask or message.ask in self._asks.open)
+
             # After a planned end, messages are lost only if the node has not read them in time. After an error, they may be
             # lost, unless the node was leaving: then it still handles them.
             lost = link.timed_out if link.error is None else not node_leaves
@@ -310,6 +317,7 @@ class ClientConnection(ABC):
                 log.warning("the last messages for %s may not have arrived: %s", link.peer_name, link.reason)
             elif link.unconfirmed and lost:
                 log.warning("%d bytes written to %s may not have arrived: %s", link.unconfirmed, link.peer_name, link.reason)
+
         self._asks.fail_all(OutcomeUnknownError(reason), self._has_written)
 
     def _has_written(self, ask: ClientAsk) -> bool:

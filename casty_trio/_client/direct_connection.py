@@ -163,7 +163,9 @@ class DirectConnection(ClientConnection):
                     self.link: Link | None = await self._runtime.dial(self.member.address)
             except (OSError, HandshakeError) as error:
                 reason = str(error) or type(error).__name__
+
             if self.link is not None:
+                # `close` may have been called during the dial.
                 if self._end_reason:
                     self.link.abandon(self._end_reason)
                 else:
@@ -174,9 +176,11 @@ class DirectConnection(ClientConnection):
                 reason = await self.link.run(partial(self._contact.on_frame, self, self.link))
         finally:
             self._runtime.on_direct_ended(self.member.address)
+            # The router tells a failed dial from a lost connection by `link`, which `_end_link` clears.
             self._on_end(self)
             self._end_link(f"the connection to {self.member.node_id} ended before a reply came: {reason}")
             self._redirect()
             self.ended.set()
+
         if not self._end_reason:
             log.info("the additional connection to %s ended: %s", self.member.node_id, reason)

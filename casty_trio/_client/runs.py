@@ -83,20 +83,26 @@ class ClientRuns:
         self._runtime.check_usable()
         clock = self._runtime.actors.clock
         deadline = clock() + timeout
+        # `NotConnectedError` says that nothing was sent, so it applies only until the request may have had an effect.
         error_class: type[AskTimeoutError] = NotConnectedError
+
         while clock() < deadline:
             if self._is_closed:
                 raise ClosedDuringAskError(self._runtime.failure or "the client has left its block")
+
+            # A wait for a result prefers the contact: nodes are notified of ends, whereas the client has to poll the store.
             if self._stored is not None and not isinstance(request, AwaitEnd):
                 with suppress(_AskContactError):
                     return await self._stored.request(request, deadline - clock())
                 error_class = AskTimeoutError
             elif self._contact.connected is None and (reply := await self._wait_for_contact(request, deadline)):
                 return reply
+
             if self._contact.connected is not None:
                 error_class = AskTimeoutError
                 if reply := await self._ask_contact(request, deadline):
                     return reply
+
         text = f"{request} has timed out after {timeout:g} s: no node of {self._runtime.system_name} has replied"
         raise error_class(self._runtime.asks.with_refusal(text))
 
@@ -123,6 +129,8 @@ class ClientRuns:
             await anyio.sleep_until(min(clock() + PAUSE, deadline))
             return None
 
+        # The contact replies early if no node serves the type, once for each connection and type. So the client needs no
+        # polling to learn why it waits.
         unpacked = messages.unpack(RunReply, reply)
         if unpacked.is_unserved and isinstance(request, AwaitEnd):
             log.warning(UNSERVED, request.kind)
@@ -165,6 +173,7 @@ class _StoreConnection:
         # The first failure may only show that the database has restarted since the previous call.
         if self._failures > 1 and self._contact.connected is not None and anyio.current_time() < self._used_at + AVOID_TIME:
             raise _AskContactError
+
         try:
             result = await self._directory.call(call)
         except Exception as error:  # each database has its own exceptions
@@ -176,6 +185,7 @@ class _StoreConnection:
             raise StoreUnavailableError(self.problem) from error
         finally:
             self._used_at = anyio.current_time()
+
         self.problem = ""
         self._failures = 0
         if not self._closes_later:

@@ -148,17 +148,23 @@ class BarrierService:
         waiting = {(own_uid, entry.incarnation): entry.path for entry in self._calls}
         remote = self._registry.state.remote_entries(BARRIERS)
         waiting |= {(str(uid), entry.incarnation): entry.path for uid, entry in remote if not entry.group}
+        # Known parties keep their places, because rounds are filled in the order of arrival.
         self._waiting = {party: path for party, path in self._waiting.items() if party in waiting} | waiting
+
         newest = dict.fromkeys(map(str, self._registry.members), 0)
         for uid, number in (*self._newest.items(), *waiting):
             if uid in newest:
                 newest[uid] = max(number, newest[uid])
         self._newest = newest
+
+        # A release and its party may come from different nodes, in any order. So a release is also kept if its party is
+        # newer than all that were seen from that member.
         self._released = {
             (uid, number): path
             for (uid, number), path in self._released.items()
-            if (uid, number) in waiting or number > newest.get(uid, math.inf)  # the message that it waits may still arrive
+            if (uid, number) in waiting or number > newest.get(uid, math.inf)
         }
+
         for party in [party for party in self.releases if party not in waiting]:
             self._registry.remove(self.releases.pop(party))
 

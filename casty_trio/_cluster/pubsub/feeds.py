@@ -194,6 +194,7 @@ class Feeds:
             if uid not in self._sources and uid != cluster.runtime.uid:
                 self._sources[uid] = Source()
                 self._call_after_timeout(partial(self._check_connected, uid))
+
         for uid, source in list(self._sources.items()):
             # A member that has left remains a source while it is connected, because its actors publish while they stop.
             current = cluster.connections.connection_to(uid) if uid in cluster.by_uid else source.connection
@@ -201,6 +202,7 @@ class Feeds:
             if connection is None and uid not in cluster.by_uid:
                 self._lose(self._sources.pop(uid))
             elif connection is not source.connection:
+                # A replaced connection counts as a loss, too, because messages may have ended with the old one.
                 if source.connection is not None:
                     self._lose(source)
                 if connection is not None:

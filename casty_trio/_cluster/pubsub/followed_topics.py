@@ -241,13 +241,16 @@ class FollowService:
         if topic is not None:
             try:
                 message = EncodedMessage(frame.name, bytes(frame.body), connection.read_ref, node.codec.decode)
-            except DecodeError as error:  # a ref in it
+            except DecodeError as error:
+                # A ref in the message is invalid. For the followers, this is one missed message.
                 node.runtime.dead_letter(error, node.peers.ref_without_actor(messages.topic_path(topic)), str(error))
                 self.feeds.on_report(connection, frame.number, 1)
                 topic = None
             else:
                 self._clients.send(topic, message)
                 self.tasks.send(topic, message)
+
+        # The publisher waits for a confirmation even if nobody got the message. All followers here count as one.
         if frame.publication:
             confirm_delivery(connection, frame.publication, int(topic is not None))
 

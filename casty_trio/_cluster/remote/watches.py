@@ -182,15 +182,22 @@ class RemoteWatches:
         """Start to watch a local actor for the other node. If the actor does not run, report its end immediately."""
         frame = messages.unpack(messages.WatchFrame, body)
         key = (frame.path, frame.incarnation)
+
+        # After a reconnect, the other node repeats its watches. The old watch is kept, because it knows whether and how the
+        # actor has ended in the meantime.
         previous = self._previous.pop(key, None)
         if previous is not None and previous.number == frame.number:
             self._incoming[key] = previous
             if previous.ref is None:
                 self.report_end(previous)
             return
-        if previous is not None:  # the other node has ended the previous watch while there was no connection
+
+        # With another number, the other node has ended the previous watch while there was no connection.
+        if previous is not None:
             previous.cancel()
-        if key not in self._incoming:  # otherwise, two refs name the same actor, with and without the uid of this node
+
+        # The key exists already if two refs name the same actor, with and without the uid of this node.
+        if key not in self._incoming:
             ref = self._find_actor(*key)
             watch = self._incoming[key] = IncomingWatch(self, key, frame.number, ref)
             if ref is None:
