@@ -47,6 +47,7 @@ class BehaviorRunner(Runner):
     def run(self, transaction: Transaction) -> Outcome:
         outcome = transaction.outcome
         self._actor.watch_stash(transaction.item)
+
         start_holding(outcome.held)
         try:
             result = self._behavior.on_command(self._actor.context, transaction.storage.state.value, transaction.message)
@@ -56,6 +57,7 @@ class BehaviorRunner(Runner):
                 self._persist(transaction, result)  # pyright: ignore[reportUnknownArgumentType] # it may contain any events
             else:
                 self._change_state(transaction, result)
+
             outcome.is_stashed = self._actor.was_stashed(transaction.slot, transaction.item)
             return transaction.finish()
         except BaseException as failure:  # noqa: BLE001 - `MessageHandler` raises it again
@@ -93,15 +95,20 @@ class BehaviorRunner(Runner):
         outcome.then = then = SAME if result.then is None else result.then
         if then is not SAME and then is not STOPPED:
             raise UsageError(f"{self._path}: after persisted(...) comes Behaviors.same() or stopped(), not {then!r}")
+
         value = state.value
         if result.events:
             outcome.events, copies = zip(*map(self._codec.encode_with_copy, result.events), strict=True)
-            for event in copies:  # a replay must lead to the same state
+
+            # The decoded copies are applied, because a replay must lead to the same state.
+            for event in copies:
                 value = state.apply_event(value, event)
             outcome.tags = tuple(map(self._tags, result.events))
             outcome.revision += len(result.events)
+
         if result.reply is not None:
             result.reply()  # its sends wait for the commit
+
         if result.events:
             is_due = state.is_snapshot_due(outcome.revision)
             transaction.continue_with(state.add_snapshot(outcome, value) if is_due else NewState(value))

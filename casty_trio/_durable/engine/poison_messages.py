@@ -128,16 +128,20 @@ class Attempts:
         """
         message_id = _id_of(message)
         await actor.wait_stored()  # otherwise, a crash would also repeat the earlier messages
+
         await self._turn.acquire()
         with ExitStack() as turn:
             turn.callback(self._end_turn)
-            count = 1 + max(1, await self._count_crashes(message_id))  # the first count is for the attempt in a batch
+
+            # The first delivery was an attempt, too, even if the store has no record of it.
+            count = 1 + max(1, await self._count_crashes(message_id))
             self.runs_last_attempt = count == MAX_ATTEMPTS
             if count > MAX_ATTEMPTS:
                 await self._record(actor, message_id, count)
                 self.poison_messages += 1
                 yield False
                 return
+
             has_ended = False
             try:
                 await self._record(actor, message_id, count)
@@ -149,6 +153,9 @@ class Attempts:
             finally:
                 if not has_ended:  # also if the handler has failed, or the actor was cancelled
                     self._ending.append((actor, message_id))
+
+                    # A crash during the last attempt sets the message aside. So that attempt keeps its turn beyond the
+                    # block, or another suspect's crash would count against it.
                     self._end_later(actor, message_id, is_working, turn.pop_all() if count == MAX_ATTEMPTS else ExitStack())
 
     async def set_aside(self, actor: AttemptingActor, position: int, reason: str) -> None:

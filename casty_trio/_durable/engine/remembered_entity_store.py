@@ -78,9 +78,12 @@ class DurableEntityStore(EntityStore):
         owned = self._owned.get(claim.shard)
         if owned is None or owned.claim != claim:
             owned = await self._claim(claim)
+
         storable = _storable_ids(started, self._shard_type, self._log)
         self.unremembered += len(started) - len(storable)
         changes = partial(StateCommit, started=tuple(storable), stopped=tuple(filter(is_storable, stopped)))
+
+        # The numbers count up. So if a renewed claim finds a lower one, the store has lost a confirmed commit.
         confirmed = owned.last_commit
         while owned.last_commit >= confirmed:
             commit = changes(owned.row, 0, owned.last_commit + 1, last_commit=owned.last_commit)
@@ -88,12 +91,15 @@ class DurableEntityStore(EntityStore):
                 async with self._turn:
                     [is_accepted] = await self._calls.attempt_commit([commit])
             except StoreUnavailableError:
+                # The commit may have been stored. The renewed claim returns the number that the next attempt has to name.
                 owned = await self._claim(claim, owned.row.number)
                 continue
+
             if not is_accepted:
                 break
             self._owned[claim.shard] = owned._replace(last_commit=commit.number)
             return
+
         shard = f"shard {claim.shard} of {self._shard_type}"
         raise StaleOwnerError(f"{shard} belongs to a later owner than {claim.token}, or the store has lost commits")
 

@@ -97,6 +97,7 @@ class EntityEvents(AsyncIterator[tuple[int, T]]):
             raise StopAsyncIteration
         if self._wait_stored is not None and not self._has_read:
             await self._wait_stored()
+
         target = self._target
         after = self._after
         seen = self._end_revision
@@ -110,14 +111,19 @@ class EntityEvents(AsyncIterator[tuple[int, T]]):
             if self._follows and self._has_read:
                 raise StopAsyncIteration from None
             raise
+
         if self._events or self._after != after:  # another task has used this iterator meanwhile
             return
         if self._has_read or after:
             self._check_complete(page)
+
+        # A reader that does not follow ends at the revision of its first page. Otherwise, a busy entity could keep it going
+        # forever.
         if not (self._follows or self._has_read):
             self._until = page.revision
         self._events.extend(event for event in page.events if event[0] <= self._until)
         is_at_end = not self._events or self._events[-1][0] == page.revision
+
         self._end_revision = page.revision if is_at_end else None
         self._after = max(after, page.deleted, 0 if page.is_empty else page.origin)
         self._has_read = True

@@ -89,6 +89,7 @@ class EntityIndex:
             raise UsageError(f"{start}, which is not a field of {name_of(state)}: its fields are {names}")
         if field in PARAMETERS_OF_FIND:
             raise UsageError(f"{start}, and find() has a parameter of its own with this name: rename the field")
+
         members = tuple(map(strip_annotation, union_members(known[field])))
         for member in members:
             if get_origin(member) is not Literal and not (isinstance(member, type) and issubclass(member, INDEXABLE)):

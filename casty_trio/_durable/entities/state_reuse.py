@@ -63,6 +63,7 @@ def members_of_classes(state_type: Any) -> frozenset[str] | None:
             fields = fields_of(stripped) if is_data(cls) else ()
         except (UnsupportedTypeError, NameError, TypeError):
             return None
+
         parts = [] if get_origin(stripped) is Literal else [*get_args(stripped), *(field.annotation for field in fields)]
         if _may_have_own_code(cls):
             names |= set(dir(cls)) - {field.name for field in fields}
@@ -88,12 +89,15 @@ def _used_names(cls: type, method: object) -> frozenset[str] | None:
         # The exact type counts: a proxy, such as a decorator of wrapt, shows the code of its function and hides its own.
         if type(function) is not FunctionType or function.__closure__:
             return None
+
         defaults = (*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values())
         if not all(isinstance(each, PLAIN) for each in defaults):
             return None  # all calls share a default
+
         codes = _with_nested(function.__code__)
         if any(each.opname in WAYS_OUT for code in codes for each in dis.get_instructions(code)):
             return None
+
         used = {name for code in codes for name in code.co_names}
         if any(name in INDIRECT_NAMES or name.startswith("__") for name in used):
             return None
@@ -102,6 +106,7 @@ def _used_names(cls: type, method: object) -> frozenset[str] | None:
         classes = [value for name in used if isinstance(value := function.__globals__.get(name), type)]
         if not all(isinstance(inspect.getattr_static(each, name, None), PLAIN) for each in classes for name in used):
             return None  # all entities share the attributes of a class
+
         found = (inspect.getattr_static(cls, name, None) for name in used - names)
         members += [each for each in found if not isinstance(each, PLAIN)]
         names |= used

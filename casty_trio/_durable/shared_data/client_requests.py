@@ -123,6 +123,7 @@ class ClientRequests:
             if change.payload:
                 raise RequestRefusedError(f"this change of a {change.kind} has no item")
             return
+
         limit = self._codec.codec.memory_limit  # `decode` applies none, because it is made for stored values
         may_be_too_large = limit.check_body("the item", change.payload)
         check_no_carrier(change.payload, limit)
@@ -133,6 +134,8 @@ class ClientRequests:
             raise RequestRefusedError(f"{self._runtime.node_id} cannot decode the item ({how}): {error}") from error
         if may_be_too_large:
             limit.check_value("the item", item)
+
+        # The views of a set ignore an item that is not hashable, so such a change has to fail here.
         if change.kind == "set":
             hash(item)
 

@@ -273,9 +273,11 @@ class Replica:
         added, replaced = self._plan(change, time, by_client=by_client)
         if added is None and not replaced:
             return []
+
         growth = (_memory(added) if added is not None else 0) - sum(map(_memory, replaced.values()))
         if growth > 0 and self._memory + growth > MAX_MEMORY:
             raise UsageError(f"{change.key!r} cannot grow: all shared values need more than {MAX_MEMORY >> 20} MiB")
+
         removed = list(replaced)
         edits = list[Edit]()
         for first in range(0, max(1, len(removed)), MAX_REMOVED):
@@ -283,6 +285,7 @@ class Replica:
             edit = Edit(self.author, number, added if first == 0 else None, tuple(removed[first : first + MAX_REMOVED]))
             self._apply(edit)
             edits.append(edit)
+
         self._report_changes()
         return edits
 
@@ -293,25 +296,30 @@ class Replica:
         kind = change.kind
         payload = change.payload
         entry_time = 0
+
         if change.action == "delete" and (not by_client or (field and kind == "map")):
             return None, dict(self.entries(key, field))  # of all kinds
         found = self._find_item(key, field, payload) if kind == "set" and payload else self.entries(key, field)
         replaced = {each: entry for each, entry in found.items() if entry.kind_under(field) == kind}
         if change.action == "delete":
             return None, replaced
+
         if kind == "set" and change.action == "add":
             replaced = {each: entry for each, entry in replaced.items() if entry.payload == payload}
         elif kind == "set":
             item = self._comparable(payload)
             replaced = {each: entry for each, entry in replaced.items() if self._comparable(entry.payload) == item}
         elif kind == "register":
+            # The new value has to be later than those that it replaces, even if the clock of this node is behind.
             entry_time = max(time, *(entry.time + 1 for entry in replaced.values()), 0)
         elif kind == "counter":
+            # A node replaces only its own sum. If two nodes both took over the same entry, it would count twice.
             replaced = {each: entry for each, entry in replaced.items() if each[0] == self.author}
             total = sum_of(replaced) + change.amount
             if abs(total) >= MAX_COUNT:
                 raise UsageError(f"the counter {field or key!r} cannot have more than 64 bits")
             payload = pack(total)
+
         by_client = by_client and all(entry.by_client for entry in replaced.values())
         return Entry(key, field, kind, payload, entry_time, by_client) if change.action == "add" else None, replaced
 
@@ -352,9 +360,12 @@ class Replica:
 
     def _add(self, entry_id: EntryId, entry: Entry) -> None:
         self._changed_values.update(_places_of(entry))  # in any case, so that the store gets the new versions
+
+        # The removal of an entry can arrive before the entry, because only the edits of one author are ordered.
         if entry_id in self._removed:
             self._removed.remove(entry_id)
             return
+
         self._all[entry_id] = entry
         self._memory += _memory(entry)
         for place in _places_of(entry):
@@ -371,6 +382,7 @@ class Replica:
         entry = self._all.pop(entry_id, None)
         if entry is None:
             return
+
         self._memory -= _memory(entry)
         for place in _places_of(entry):
             self._changed_values.add(place)
@@ -379,6 +391,7 @@ class Replica:
                 self._indexes[place].remove(entry_id)
             if place in self._journals:
                 self._journals[place].record(entry_id, entry)
+
             if not self._entries[place]:
                 del self._entries[place]
                 self._indexes.pop(place, None)

@@ -165,6 +165,7 @@ class _MapView(View):
             changes[entry.field, entry.kind][0][entry_id] = entry
         for entry_id, entry in removed.items():
             changes[entry.field, entry.kind][1].append(entry_id)
+
         for (field, kind), change in changes.items():
             views = self._views.setdefault(field, {})
             if kind not in views:
@@ -174,6 +175,7 @@ class _MapView(View):
                 del views[kind]
             if not views:
                 del self._views[field]
+
         self._values = self._values.updated({field: self._value_of(field) for field, _ in changes})
         self._value = MapSnapshot(self._values)
 

@@ -77,6 +77,8 @@ def projection_actor(
                 projection, calls, claim, row, read_after((decode_record(row, Progress) or last).position)
             )
             await current.run()
+
+            # A run returns only when it has lost its claim. The row shows why.
             last = Progress(current.position)
             progress = decode_record(await calls.retry(partial(calls.store.read, PROJECTIONS, name)), Progress)
             if progress is None:
@@ -123,8 +125,10 @@ class ProjectionRun:
 
     async def run(self) -> None:
         """Handle events until the claim is lost. An exception of the handler ends the run, too."""
-        if not await self._calls.retry(self._save):  # so the retention and deletions wait for a new projection
+        # The position is stored before the first event, so that the retention and deletions wait for a new projection.
+        if not await self._calls.retry(self._save):
             return
+
         failure: Exception | None = None
         try:
             async with open_nursery() as nursery:
@@ -136,6 +140,7 @@ class ProjectionRun:
                     nursery.cancel_scope.cancel()
         finally:
             await self._save_at_end()
+
         if failure is not None:
             raise failure
 

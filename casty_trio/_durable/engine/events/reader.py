@@ -91,6 +91,8 @@ class EventReader(AsyncIterator[PersistedEvent[T]]):
             if not self._found:
                 await self._read_more()
                 continue
+
+            # The event is only removed once it is decoded, so that an error does not skip it.
             stored = self._found[0]
             try:
                 events = self._classes.decode(stored.event, self._log)
@@ -103,6 +105,7 @@ class EventReader(AsyncIterator[PersistedEvent[T]]):
             except DecodeError as error:  # the next call fails again
                 actor = f"{stored.kind}/{stored.entity_id}"
                 raise DecodeError(f"the event of {actor} at position {stored.position} cannot be read: {error}") from error
+
             self._take_first()
             if events:
                 return PersistedEvent(events[0], stored.position, stored.kind, stored.entity_id, stored.revision, stored.at)
