@@ -20,6 +20,7 @@ from casty_trio._base.failures import UnstorableIdError
 from casty_trio._durable.engine.index_backfill import describe_unreadable
 from casty_trio._durable.engine.service import PersistenceService
 from casty_trio._durable.entities.gateway import EntityGateway
+from casty_trio._durable.entities.options import EntityBase
 from casty_trio._stores.state_index import IndexValues, StatePage, StateQuery
 from casty_trio._stores.state_store import MAX_KEY_BYTES, is_storable
 from casty_trio._wire.serialization.stored.state_codec import encode
@@ -94,7 +95,9 @@ class FoundEntities(AsyncIterator[tuple[str, S]]):
     skipped.
     """
 
-    def __init__(self, gateway: EntityGateway, cls: Any, prefix: str, after: str, fields: Mapping[str, object]) -> None:
+    def __init__(
+        self, gateway: EntityGateway, cls: type[EntityBase[Any]], prefix: str, after: str, fields: Mapping[str, object]
+    ) -> None:
         self._gateway = gateway
         self._type = gateway.type_of(cls)
         gateway.codec.declare(FindQuery, FoundStates)

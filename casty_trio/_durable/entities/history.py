@@ -121,8 +121,9 @@ class EntityEvents(AsyncIterator[tuple[int, T]]):
         # forever.
         if not (self._follows or self._has_read):
             self._until = page.revision
-        self._events.extend(event for event in page.events if event[0] <= self._until)
-        is_at_end = not self._events or self._events[-1][0] == page.revision
+        self._events.extend((number, event) for number, event in page.events if number <= self._until)
+        last_number, _ = self._events[-1] if self._events else (page.revision, b"")
+        is_at_end = last_number == page.revision
 
         self._end_revision = page.revision if is_at_end else None
         self._after = max(after, page.deleted, 0 if page.is_empty else page.origin)

@@ -314,7 +314,7 @@ class Replica:
             entry_time = max(time, *(entry.time + 1 for entry in replaced.values()), 0)
         elif kind == "counter":
             # A node replaces only its own sum. If two nodes both took over the same entry, it would count twice.
-            replaced = {each: entry for each, entry in replaced.items() if each[0] == self.author}
+            replaced = {(author, number): entry for (author, number), entry in replaced.items() if author == self.author}
             total = sum_of(replaced) + change.amount
             if abs(total) >= MAX_COUNT:
                 raise UsageError(f"the counter {field or key!r} cannot have more than 64 bits")

@@ -162,9 +162,11 @@ class _MapView(View):
     def _update(self, added: Entries, removed: Entries) -> None:
         changes = defaultdict[tuple[str, Kind], tuple[dict[EntryId, Entry], list[EntryId]]](lambda: ({}, []))
         for entry_id, entry in added.items():
-            changes[entry.field, entry.kind][0][entry_id] = entry
+            added_entries, _ = changes[entry.field, entry.kind]
+            added_entries[entry_id] = entry
         for entry_id, entry in removed.items():
-            changes[entry.field, entry.kind][1].append(entry_id)
+            _, removed_ids = changes[entry.field, entry.kind]
+            removed_ids.append(entry_id)
 
         for (field, kind), change in changes.items():
             views = self._views.setdefault(field, {})

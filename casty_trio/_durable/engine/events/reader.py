@@ -97,7 +97,7 @@ class EventReader(AsyncIterator[PersistedEvent[T]]):
             try:
                 events = self._classes.decode(stored.event, self._log)
             except StateVersionError:  # must not end the node during a rolling deploy
-                name = decode_row(stored.event)[0]
+                name, _, _ = decode_row(stored.event)
                 self._log.warning(name, NEWER, name)
                 self._found.clear()
                 await anyio.sleep(NEWER_INTERVAL)

@@ -19,7 +19,7 @@ MUTANTS = [
         "V2-counter",
         "a change of a counter replaces those of other nodes",
         "durable/shared_data/test_replica.py::test_counter_is_the_sum_of_all_changes",
-        ("Replica._plan", "each[0] == self.author", "True"),
+        ("Replica._plan", "author == self.author", "True"),
     ),
     mutant(
         "V2-register",
