@@ -91,11 +91,13 @@ class EventReader(AsyncIterator[PersistedEvent[T]]):
             if not self._found:
                 await self._read_more()
                 continue
+
+            # The event is only removed once it is decoded, so that an error does not skip it.
             stored = self._found[0]
             try:
                 events = self._classes.decode(stored.event, self._log)
             except StateVersionError:  # must not end the node during a rolling deploy
-                name = decode_row(stored.event)[0]
+                name, _, _ = decode_row(stored.event)
                 self._log.warning(name, NEWER, name)
                 self._found.clear()
                 await anyio.sleep(NEWER_INTERVAL)
@@ -103,6 +105,7 @@ class EventReader(AsyncIterator[PersistedEvent[T]]):
             except DecodeError as error:  # the next call fails again
                 actor = f"{stored.kind}/{stored.entity_id}"
                 raise DecodeError(f"the event of {actor} at position {stored.position} cannot be read: {error}") from error
+
             self._take_first()
             if events:
                 return PersistedEvent(events[0], stored.position, stored.kind, stored.entity_id, stored.revision, stored.at)
