@@ -89,6 +89,7 @@ def missing_migrations(found: Layout, migrations: Migrations[Sql]) -> list[Missi
             "the store is an incomplete copy: wait for its end, or run `python -m casty_trio state copy` again"
         )
     refuse_incompatible_layout(found, len(migrations))
+
     missing: list[MissingMigration[Sql]] = []
     oldest = found.oldest
     for number, migration in enumerate(migrations[found.number :], found.number + 1):
@@ -97,6 +98,7 @@ def missing_migrations(found: Layout, migrations: Migrations[Sql]) -> list[Missi
             missing.append(MissingMigration(sql, Layout(number, oldest), needs_stop=False))
         else:
             oldest = number
+            # A store with layout 0 is new, so no node can be using it.
             missing.append(MissingMigration(migration, Layout(number, oldest), needs_stop=found.number > 0))
     return missing
 

@@ -130,6 +130,9 @@ class StoreDirectory:
 
         This reads the store unless the previous read proves it. Returns None if the store is a standby, or cannot be read in
         time.
+
+        The id and the secret cannot reveal a copy, because it has the same ones. A node that leaves, or a failover, causes a
+        short mismatch, too, so the client dials again after a refusal.
         """
 
         def has_arrived() -> bool:

@@ -366,8 +366,10 @@ class SqlRuns(RunStore):
         arguments = [*given.values()]
         statuses = _values(query.statuses or STATUSES)
         has_status = f"status || '' IN ({statuses})"
+
         if query.after is not None:
             return f"{matches} AND kind = ? AND {has_status} ORDER BY id LIMIT ?", [*arguments, query.kind, query.limit]
+
         has_id = query.id or query.prefix
         # Most runs are completed. If another filter passes over many of them, reading them type by type is much slower.
         has_unindexed_filter = query.queue or query.since or query.until
@@ -378,8 +380,12 @@ class SqlRuns(RunStore):
             # Without CASE, PostgreSQL would expect so few matches that it reads and sorts all runs of a key.
             newest = f"{matches} AND CASE WHEN ? IN ('', kind) THEN {has_status} END ORDER BY {order} LIMIT ?"
             return newest, [*arguments, query.kind, query.limit]
+
+        # The indexes by id and by status are sorted within one type. So each type is searched alone, and the results are
+        # merged.
         groups = f"({'SELECT CAST(? AS text) AS name' if query.kind else KINDS}) AS k"
-        if query.id or (query.prefix and query.statuses != ("failed",)):  # few runs fail, but a prefix may match all
+        # Few runs fail, but a prefix may match all. So failed runs with a prefix are searched by their status.
+        if query.id or (query.prefix and query.statuses != ("failed",)):
             each = f"{matches} AND kind = k.name AND {has_status} ORDER BY number + 0 DESC LIMIT ?"
         else:
             groups += f" CROSS JOIN ({statuses}) AS s"
@@ -448,18 +454,22 @@ class SqlRuns(RunStore):
     async def change_queue(self, change: QueueChange) -> bool:
         columns = {"limit": "total_override", "limit_per_key": "per_key_override"}
         values: dict[str, Any] = dict.fromkeys(columns.values()) if change.resets else {}
+        # The columns use NULL for "no override", so "no limit" is stored as 0.
         values |= {columns[field]: limit or 0 for field, limit in change.overrides.items()}
         if change.is_paused is not None:
             values["is_paused"] = change.is_paused
         if change.hides:
             values["is_hidden"] = True
+
         script = [self._LOCK_QUEUE]
         if change.default is not None:
             script.append(f"{ADD_QUEUE} DO NOTHING")
         script += [f"UPDATE casty_queue SET {column} = %({column})s WHERE name = %(name)s" for column in values]
         if "per_key_override" in values:
+            # The new limit may have room for runs that wait behind their keys, where no take would find them.
             script.append(PROMOTE_ALL_KEYS.format(condition="true"))
         script.append("SELECT 1 FROM casty_queue WHERE name = %(name)s")
+
         values |= _queue_values(change.name, change.default or QueueLimits())
         return bool(await self._execute_script(";".join(script), **values))
 

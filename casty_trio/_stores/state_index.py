@@ -158,6 +158,9 @@ async def find_states(execute: Execute, query: StateQuery) -> StatePage | None:
         term = terms.pop(rarest)
         page = BY_ENTRY.format(others=HAS_TERM * len(terms))
         given = [term + first.encode(), term + (horizon or last).encode(), *(x for pair in terms.items() for x in pair)]
+
+    # The lists of indexed fields have to come from the same snapshot as the page, so one statement reads both. The size -1
+    # marks their rows.
     rows = await execute(
         f"SELECT id, size, {STATE_WITHIN_LIMIT} FROM ({page}) AS page "
         f"UNION ALL SELECT fields, -1, NULL FROM ({FIELD_LISTS}) AS lists",
@@ -165,10 +168,15 @@ async def find_states(execute: Execute, query: StateQuery) -> StatePage | None:
     )
     if _incomplete([fields for fields, size, _ in rows if size == -1], [field for field, _ in query.values]):
         return None
-    found = sorted(row for row in rows if row[1] != -1)  # an entry that is left over from a deleted state has no size
+
+    # An entry that is left over from a deleted state has no size. A row with a size but no state was beyond the limit of
+    # bytes, so the next page has to include it.
+    found = sorted(row for row in rows if row[1] != -1)
     states = tuple((entity_id, state) for entity_id, _, state in found if state is not None)
     if any(size is not None and state is None for _, size, state in found):
         return StatePage(states, states[-1][0])
+
+    # A short page need not be the last one, because a search for several fields stops at its horizon.
     return StatePage(states, found[-1][0] if len(found) == query.limit else horizon)
 
 

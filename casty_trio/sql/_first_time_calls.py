@@ -136,6 +136,7 @@ async def _with_table(driver: Driver, statement: str, run: Callable[[str], Await
     table = TABLE[driver.dialect]
     statement = statement.format(table=table)
     create = CREATE.format(table=table)
+
     if driver.dialect == "sqlite":
         # The write comes first. After a read, SQLite would not wait for another writer, and fail with "database is locked".
         try:
@@ -143,7 +144,8 @@ async def _with_table(driver: Driver, statement: str, run: Callable[[str], Await
         except Exception as error:  # each library has its own class
             if f"no such table: {table}" not in str(error):
                 raise
-    else:  # a failed statement would abort the transaction
+    else:
+        # In PostgreSQL, a failed statement would abort the application's transaction. So look for the table first.
         [(exists, may_create)] = await driver.fetch(FIND)
         if exists:
             return await run(statement)
@@ -153,6 +155,9 @@ async def _with_table(driver: Driver, statement: str, run: Callable[[str], Await
                 f"`CREATE SCHEMA IF NOT EXISTS {SCHEMA}; {create}`, and grant the role USAGE on the schema, INSERT on the "
                 "table, and SELECT and DELETE for prune_calls"
             )
-        await driver.execute(CREATE_SCHEMA.format(schema=SCHEMA))  # also waits for a transaction that creates the table
+
+        # This also waits for another transaction that is creating the table.
+        await driver.execute(CREATE_SCHEMA.format(schema=SCHEMA))
+
     await driver.execute(create)
     return await run(statement)

@@ -29,6 +29,7 @@ def report_node(node: ClusterRuntime, counts: JobCounts) -> NodeReport:
     """The report of a node of a cluster."""
     report = report_system(node.node.runtime)
     state = node.cluster.state
+
     types = {each.name: each for each in report.types}
     for region in node.sharding.spawned_regions:
         name = region.cell.meter.type.name
@@ -36,12 +37,15 @@ def report_node(node: ClusterRuntime, counts: JobCounts) -> NodeReport:
     for name, seconds in node.singletons.down_times().items():
         if name in types:  # else it is beyond the limit of names
             types[name] = replace(types[name], down_for=seconds)
+
     worker = node.workflows.worker
     running = Counter[str]() if worker is None else Counter(run.row.kind for run in worker.runs.held.values())
     for name, served in node.workflows.served.items():
         own = types.get(name) or TypeReport(name=name, kind="workflow", running=running[name])
         types[name] = replace(own, workflows=_report_workflows(name, served.meter, counts))
-    has_left = node.life_cycle.health == "left" and not state.cluster  # it has forgotten its cluster, and looks new
+
+    # A node that has left may have forgotten its cluster. Its own status would then be that of a new node.
+    has_left = node.life_cycle.health == "left" and not state.cluster
     status = "removed" if has_left else str(node.cluster.self_node.status)
     return replace(
         report,

@@ -154,18 +154,23 @@ class StoreView:
 
         If counting takes longer than `READ_TIMEOUT`, the result has the numbers of the previous count, or partial numbers.
         """
+        # Counting may take longer than a request can wait. So it has its own task, which later requests share.
         if self._count is None or self._count.is_outdated:
             self._last_count, self._count = self._count, _Count(self._store)
             self._nursery.start_soon(self._count.run, "counts the store")
         count = self._count
         detail = StoreDetail(type(self._store).__name__, shortened(safe_repr(self._store)))
+
+        # A count that has read another page meanwhile is only long, and no sign of an unavailable store.
         pages = count.pages
         with anyio.move_on_after(READ_TIMEOUT):
             await count.ended.wait()
         if count.error or not (count.ended.is_set() or count.pages > pages):
             return replace(detail, store_error=count.error or _timeout_text(READ_TIMEOUT))
+
         if not count.ended.is_set() and self._last_count is not None and not self._last_count.error:
             count = self._last_count
+
         kinds = [kind for kind in sorted(count.counts) if kind not in (storage.KIND, *system_records.KINDS)]
         types = tuple(StoredType(kind, **count.counts[kind]) for kind in kinds[:MAX_TYPES])
         return replace(detail, types=types, is_partial=not count.is_complete or len(kinds) > MAX_TYPES)

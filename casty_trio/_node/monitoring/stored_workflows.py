@@ -124,32 +124,40 @@ class StoredWorkflows:
         """The progress of one workflow. Of a journal with over ``max_entries``, it reads only the start and the end."""
         start, state = start_and_state(row)
         first = last = list[JournalEntry]()
-        with suppress(DecodeError):  # the operator still has to see the reason of the pause, and the buttons
+        # If the journal cannot be decoded, the operator still has to see the reason of the pause, and the buttons.
+        with suppress(DecodeError):
             first = last = await self.journal(row, max(0, row.entries - max_entries))
             if row.entries > max_entries:
                 first = [decode_record(JournalEntry, each) for each in await self._runs.journal(row.number, 0, PAGE_ENTRIES)]
+
         openings = {each.number: (each, entry.at) for entry in (*first, *last) for each in entry.opened}
         omitted = max(0, row.entries - len(last))
         shown = _shown_operations(state, openings)
         agents = AgentSteps()
+
+        # An error message may quote a secret from the argument of the workflow.
         mask = SecretMask(start.argument).mask_text
         for failure in state.failures.values():
             failure.reason = mask(failure.reason)
         journal = tuple(_entry_details(last, omitted, openings, agents, mask))
+
         still_open = [agents.describe(_open_detail(each, state, openings)) for each in shown]
         if state.timer and row.status in UNFINISHED:
             still_open.append(OperationDetail("timer", "timer", "timer", "waiting", until=state.timer))
         elif row.status == "queued" and row.state is None and row.due is not None and row.due > now:
             still_open.append(OperationDetail("timer", "timer", "delay", "waiting", until=row.due))
+
         argument = first[0].value if first else start.argument
         outcome = decode_outcome(row.kind, row.outcome) if row.status in ENDED_STATUSES else None
         workers = await workers_for(self._runs, [row])
         summary = _summary(row, now, workers)
         if isinstance(outcome, Raised) and not summary.reason:
             summary = replace(summary, reason=mask(outcome.text))
+
         events = await self._runs.events(row.number, 0, MAX_OPEN)
         inbox = [body for _, body in sorted(state.returned.items())]
         inbox += [each.body for each in events if each.action == "send"]
+
         info = info_of(row, now, workers)
         return WorkflowDetail(
             summary,
@@ -294,7 +302,9 @@ def _entry_details(
             yield OperationDetail(f"entry {place}", entry.kind, EVENT_NAMES[entry.kind], "ok", ended=entry.at)
         elif entry.number:
             detail = _operation_detail(entry.number, entry.name, entry.kind, openings)
+            # A message is stored with the name of its class, and a result without it.
             decode = bounded_value if detail.kind == "receive" else _value
+
             detail = replace(
                 detail,
                 ended=entry.at,

@@ -99,18 +99,23 @@ class _Exchange:
         result = stored.result
         if not result.is_member:
             return stored
+
         changes = RunChanges(database, result.now)
         result.verdicts = changes.commit(self.uid, self.commits)
         result.owners = sorted(changes.notified - {0, self.uid})
         result.has_woken = 0 in changes.notified
+
         for uid in self._lost_workers(database):
             changes.free_runs_of(uid)
+
+        # A run that has just ended has no owner, so `_with_events` does not find the events that it has left unread.
         stored.with_events = self._with_events(database)
         for commit, verdict in zip(self.commits, result.verdicts, strict=True):
             if commit.outcome is not None and verdict == "accepted":
                 stored.with_events += _numbers(
                     database, "SELECT run FROM casty_run_event WHERE run = ? LIMIT 1", commit.number
                 )
+
         if self.take is not None:
             taker = RunTaker(database, result.now, self.uid, self.take, self.served)
             taker.take(stored.taken)
