@@ -375,7 +375,8 @@ class SqlRuns(RunStore):
         has_unindexed_filter = query.queue or query.since or query.until
         by_status = query.statuses and not ("completed" in query.statuses and has_unindexed_filter)
         has_problem = query.is_hung or query.is_flooded or query.failing_for is not None
-        if query.key or has_problem or not (query.kind or by_status or has_id):
+        can_search_by_type = query.kind or by_status or has_id
+        if query.key or has_problem or not can_search_by_type:
             order = "key DESC, number DESC" if query.key else "number DESC"
             # Without CASE, PostgreSQL would expect so few matches that it reads and sorts all runs of a key.
             newest = f"{matches} AND CASE WHEN ? IN ('', kind) THEN {has_status} END ORDER BY {order} LIMIT ?"

@@ -171,13 +171,17 @@ async def find_states(execute: Execute, query: StateQuery) -> StatePage | None:
 
     # An entry that is left over from a deleted state has no size. A row with a size but no state was beyond the limit of
     # bytes, so the next page has to include it.
-    found = sorted(row for row in rows if row[1] != -1)
+    found = sorted((entity_id, size, state) for entity_id, size, state in rows if size != -1)
     states = tuple((entity_id, state) for entity_id, _, state in found if state is not None)
     if any(size is not None and state is None for _, size, state in found):
-        return StatePage(states, states[-1][0])
+        last_id, _ = states[-1]
+        return StatePage(states, last_id)
 
     # A short page need not be the last one, because a search for several fields stops at its horizon.
-    return StatePage(states, found[-1][0] if len(found) == query.limit else horizon)
+    if len(found) != query.limit:
+        return StatePage(states, horizon)
+    last_id, _, _ = found[-1]
+    return StatePage(states, last_id)
 
 
 async def _rarest_field(

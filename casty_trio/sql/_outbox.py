@@ -32,7 +32,7 @@ from casty_trio._base.interfaces.workflow_handle import (
 from casty_trio._base.settings import Settings, SettingsSection, merge_settings
 from casty_trio._base.validation import check_types, refuse
 from casty_trio._durable.entities.gateway import EntityGateway
-from casty_trio._durable.entities.proxy import ProxyWrapper, new_proxy, remote_method_of
+from casty_trio._durable.entities.proxy import ProxyWrapper, RemoteMethod, new_proxy, remote_method_of
 from casty_trio._stores.postgres.store import PostgresStore
 from casty_trio._stores.records import StoredMessage
 from casty_trio._stores.runs.outbox import stored_command
@@ -295,12 +295,14 @@ class Outbox:
             self._check_own(remote, remote.target.gateway)
             return remote.as_stored(remote.method.bind(args, kwargs), tracer)
 
-    def _encode_starts(self, cls: Any, items: Iterable[object], options: Mapping[str, object]) -> list[StoredMessage]:
+    def _encode_starts(
+        self, cls: WorkflowOrJob[Any, Any], items: Iterable[object], options: Mapping[str, object]
+    ) -> list[StoredMessage]:
         with self._lock(), open_tracer(self._settings.traces, self._env, lambda: "outbox") as tracer:
             self._gateway.runtime.tracer = tracer
             return [stored_command(each) for each in start_commands(self._gateway, cls, items, options)]
 
-    def _check_own(self, target: object, gateway: EntityGateway) -> None:
+    def _check_own(self, target: ProxyWrapper | RemoteMethod, gateway: EntityGateway) -> None:
         if gateway is not self._gateway:
             raise UsageError(f"{target!r} does not belong to this outbox: use outbox.entity(...) or outbox.workflow(...)")
 

@@ -142,9 +142,10 @@ class StoredWorkflows:
         journal = tuple(_entry_details(last, omitted, openings, agents, mask))
 
         still_open = [agents.describe(_open_detail(each, state, openings)) for each in shown]
+        has_not_started = row.status == "queued" and row.state is None
         if state.timer and row.status in UNFINISHED:
             still_open.append(OperationDetail("timer", "timer", "timer", "waiting", until=state.timer))
-        elif row.status == "queued" and row.state is None and row.due is not None and row.due > now:
+        elif has_not_started and row.due is not None and row.due > now:
             still_open.append(OperationDetail("timer", "timer", "delay", "waiting", until=row.due))
 
         argument = first[0].value if first else start.argument
