@@ -137,7 +137,7 @@ async def _act_on_all(action: WorkflowAction, flags: dict[str, Any], options: ar
     if "/" in options.entity:
         raise SettingsError("--all takes only a type, without an id: use --prefix to select ids")
 
-    # The user confirms the list as it was read. `as_of` spares the workflows that start or change after that.
+    # The user confirms the list as it was read. `as_of` spares the workflows that may not have matched at that time.
     as_of = None
     if not options.yes:
         page = await _read(options, env, options.entity, 0, 1)

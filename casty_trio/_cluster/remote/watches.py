@@ -192,7 +192,7 @@ class RemoteWatches:
                 self.report_end(previous)
             return
 
-        # With another number, the other node has ended the previous watch while there was no connection.
+        # With another number, the other node has ended the previous watch, but its UNWATCH was lost or could not be sent.
         if previous is not None:
             previous.cancel()
 
