@@ -284,7 +284,7 @@ def test_client_may_send_refs_that_it_has_received_before_their_node_became_its_
 
 
 def test_node_remembers_the_latest_refs_sent_to_a_client(monkeypatch: pytest.MonkeyPatch) -> None:
-    """K7: the client may send only these refs back, and only on the connection that brought them."""
+    """K7: the client may send only these refs back, and only to the node that sent them."""
     monkeypatch.setattr("casty_trio._cluster.remote.ref_resolver.MAX_SENT_REFS", 3)
 
     async def program(sim: Simulation, nodes: Cluster, client: ClusterClient) -> None:
