@@ -5,6 +5,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 from fastapi import FastAPI, Request, Response
+from fastapi.staticfiles import StaticFiles
 
 from casty_trio import ClusterClient, ClusteredActorSystem, web
 from examples.imports import flows, team
@@ -24,7 +25,6 @@ async def lifespan(app: FastAPI) -> AsyncIterator[None]:
 
 app = FastAPI(lifespan=lifespan)
 web.install(app)
-app.frontend("/", directory=Path(__file__).with_name("page"))
 
 
 @app.post("/imports", status_code=202)
@@ -64,3 +64,6 @@ async def approve(batch: str, approved: bool) -> None:
 async def summary(batch: str) -> str | None:
     workflow = system.workflow(flows.Batch, batch)
     return await workflow.result() if await workflow.status() == "completed" else None
+
+
+app.mount("/", StaticFiles(directory=Path(__file__).with_name("page"), html=True))  # last, because it matches every path
