@@ -12,7 +12,7 @@ import anyio
 from casty_trio import Actor, Behaviors, ClusteredActorSystem, Settings, resource
 
 STORED = {"next": 1}
-"""Stands in for a database. With a real one, give the singleton a lease: see docs/how-to/fence-your-database.md."""
+"""Stands in for a database. With a real one, use a transaction and a lease: see docs/how-to/fence-your-database.md."""
 
 
 @dataclass

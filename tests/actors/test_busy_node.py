@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine
 from typing import Any
 
 import anyio
 import pytest
 
-from casty_trio import ActorRef, Behavior, Behaviors, ClusteredActorSystem
+from casty_trio import Actor, ActorRef, Behavior, Behaviors, ClusteredActorSystem, resource
 from casty_trio.settings import ActorSettings
 from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, silent
@@ -72,6 +72,23 @@ async def setups(system: ClusteredActorSystem, jobs: Jobs) -> None:
         system.spawn(Behaviors.setup(setup))
 
 
+class Document(Actor):
+    def __init__(self, jobs: Jobs, deadline: float) -> None:
+        self._jobs = jobs
+        self._deadline = deadline
+
+    @resource
+    async def _content(self) -> AsyncIterator[None]:
+        await self._jobs.work_at(self._deadline)
+        yield
+
+
+async def resources(system: ClusteredActorSystem, jobs: Jobs) -> None:
+    deadline = anyio.current_time() + 0.2
+    for _ in range(jobs.total):
+        system.spawn(Behaviors.of(Document, jobs, deadline))
+
+
 async def background_tasks(system: ClusteredActorSystem, jobs: Jobs) -> None:
     def receive(ctx: Ctx, deadline: float | None) -> None:
         if deadline is None:  # a result of `pipe_to_self`
@@ -108,6 +125,7 @@ async def asks_of_idle_actors(system: ClusteredActorSystem, jobs: Jobs) -> None:
         resumed_handlers,
         handlers_after_a_timeout,
         setups,
+        resources,
         background_tasks,
         one_long_batch,
         asks_of_idle_actors,

@@ -222,7 +222,10 @@ class CleanUpLimit:
 
     def _explain(self, setting: str) -> str:
         if self._replaced_at < math.inf:
-            return "because another node may start the actor now, and a later save would overwrite newer data"
+            return (
+                "because another node may start the actor now. A write that was already sent may have arrived, "
+                "and overwritten newer data: save in a transaction"
+            )
         if self.started_at + self._seconds < self.extra_until or self._budget.rest_until < math.inf:
             return f"because the time for a planned stop was over. If it does not hang, raise {LEAVE_TIMEOUT}"
         return f"because it took more than {self._seconds:g} s. If it does not hang, raise {setting}"

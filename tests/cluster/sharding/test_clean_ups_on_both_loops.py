@@ -119,6 +119,7 @@ async def test_all_clean_ups_end_soon_after_the_loss_of_a_lease(caplog: pytest.L
         await anyio.sleep(20)
     assert database.ended == pytest.approx([lease.calls[1] + 1.5] * 2, abs=0.05)
     assert "because another node may start the actor" in caplog.text
+    assert "A write that was already sent may have arrived" in caplog.text
 
 
 async def test_quick_save_follows_a_handler_that_the_loss_of_a_lease_has_cancelled() -> None:

@@ -105,10 +105,14 @@ def test_asks_and_messages_of_a_moving_shard_fail_when_its_node_is_downed() -> N
     run_cluster(3, scenario)
 
 
-def test_dead_letters_of_a_leaving_node_name_the_reason() -> None:
-    """L4: an entity is still busy after ``leave_timeout``, because its handler cannot be cancelled."""
+def test_late_leave_forwards_the_queued_tells() -> None:
+    """S2, L4: an entity is still busy after ``leave_timeout``, because its handler cannot be cancelled."""
+    notes: list[tuple[str, Note]] = []
 
     async def receive(ctx: Any, message: Work | Note) -> None:
+        if isinstance(message, Note):
+            notes.append((ctx.system.node_id, message))
+            return
         with trio.CancelScope(shield=True):
             await trio.sleep(3)
         await trio.sleep_forever()
@@ -133,8 +137,8 @@ def test_dead_letters_of_a_leaving_node_name_the_reason() -> None:
         assert await cluster.wait_ended("n1") is None
         assert [(type(event.message), event.reason) for event in dead_letters] == [
             (Work, "its handler was cancelled: the actor had to stop"),
-            (Note, "n1 is leaving the cluster"),
         ]
+        assert notes == [("n2", Note(1))]
 
     run_cluster(2, scenario)
 

@@ -39,7 +39,19 @@ MUTANTS = [
         "L4-last-host",
         "the last host of a type drops messages without a warning",
         "node/test_unnoticed_drops.py::test_the_last_host_drops_no_message_silently",
-        ("EntityDelivery.deliver_remote", "self.entities.finishing", "False"),
+        ("EntityChildren._warn_of_drop", "not self.counts_drops", "False"),
+    ),
+    mutant(
+        "L4-singleton",
+        "a singleton that has stopped drops tells without a warning",
+        "node/test_table_of_stops.py::test_message_has_the_outcome_in_the_table[restart-local-end-tell-singleton]",
+        ("SingletonRouter._refuse_after_stop", "is_work(message)", "False"),
+    ),
+    mutant(
+        "L4-advice",
+        "an actor of the same node gets the advice for other processes",
+        "node/test_stop_warnings.py::test_tell_of_the_same_node_gets_the_advice_to_use_a_hook",
+        ("advice_for_current_sender", "handles_frames.get()", "True"),
     ),
     mutant(
         "L5",

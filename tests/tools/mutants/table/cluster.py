@@ -34,6 +34,12 @@ MUTANTS = [
         ("FairnessGate.open_after", "self._scope.cancel()", "None"),
     ),
     mutant(
+        "C5-resources",
+        "all resources that are ready open before the next heartbeat",
+        "actors/test_busy_node.py::test_other_tasks_run_between_the_jobs_of_actors[trio-resources]",
+        ("OpenResources._enter_and_leave", "partial(gate.guard, self._cell, enter)", "enter"),
+    ),
+    mutant(
         "C5-busy",
         "all actors that are ready run before the next heartbeat",
         "actors/test_busy_node.py::test_other_tasks_run_between_the_jobs_of_actors",

@@ -1,0 +1,135 @@
+"""The outcome of a message for each kind of stop, sender and receiver. Each receiver has a backlog when the stop starts.
+
+| Stop | |
+| --- | --- |
+| leave | the oldest of three nodes leaves, as in a rolling deploy |
+| restart | the only node stops, and a new one starts three seconds after its end |
+| overlap | a replacement starts while the only node is still stopping |
+| all | three nodes stop within 0.4 seconds, and three others start slowly |
+
+The sender "method" is a sharded actor that handles the call of a client. The senders with "-end" are clean-ups.
+
+| Outcome | |
+| --- | --- |
+| arrives | each message is handled, and its receiver saves it |
+| raises | some calls raise an error in their senders, or are cancelled with them |
+| warns | some tells are dropped, and a warning names their receiver |
+
+When all nodes stop, the outcome depends on the timing. So the guide promises less than these rows show.
+"""
+
+from pathlib import Path
+
+import pytest
+
+from tests.node.stop_scenario import LOSS, Cell, run_cell
+
+TABLE = """
+                          tell       tell       tell       call       call       call       call       call
+                          sharded    singleton  local      sharded    singleton  local      entity     job
+
+leave    client           arrives    arrives    -          arrives    arrives    -          arrives    arrives
+leave    method           arrives    arrives    arrives    arrives    arrives    arrives    arrives    arrives
+leave    job              arrives    arrives    arrives    arrives    arrives    arrives    arrives    arrives
+leave    singleton-timer  arrives    arrives    arrives    arrives    arrives    arrives    arrives    arrives
+leave    entity-timer     arrives    arrives    arrives    arrives    arrives    arrives    arrives    arrives
+leave    local-loop       arrives    arrives    arrives    raises     arrives    arrives    arrives    arrives
+leave    local-timer      arrives    arrives    arrives    arrives    arrives    arrives    arrives    arrives
+leave    singleton-end    arrives    arrives    arrives    arrives    arrives    arrives    arrives    arrives
+leave    sharded-end      arrives    arrives    arrives    arrives    arrives    arrives    arrives    arrives
+leave    local-end        warns      warns      warns      raises     raises     raises     raises     arrives
+
+restart  client           arrives    arrives    -          arrives    arrives    -          arrives    arrives
+restart  method           arrives    arrives    arrives    arrives    arrives    arrives    arrives    arrives
+restart  job              arrives    arrives    arrives    arrives    arrives    arrives    arrives    arrives
+restart  singleton-timer  arrives    arrives    arrives    arrives    arrives    arrives    arrives    arrives
+restart  entity-timer     arrives    warns      arrives    arrives    raises     arrives    arrives    arrives
+restart  local-loop       warns      warns      arrives    raises     raises     arrives    raises     arrives
+restart  local-timer      warns      warns      arrives    raises     raises     arrives    raises     arrives
+restart  singleton-end    arrives    warns      arrives    arrives    raises     arrives    arrives    arrives
+restart  sharded-end      warns      warns      arrives    raises     raises     arrives    raises     arrives
+restart  local-end        warns      warns      warns      raises     raises     raises     raises     arrives
+
+overlap  client           arrives    arrives    -          arrives    arrives    -          arrives    arrives
+overlap  method           arrives    arrives    arrives    arrives    arrives    arrives    arrives    arrives
+overlap  job              arrives    arrives    arrives    arrives    arrives    arrives    arrives    arrives
+overlap  singleton-timer  arrives    arrives    arrives    arrives    arrives    arrives    arrives    arrives
+overlap  entity-timer     arrives    warns      arrives    arrives    raises     arrives    arrives    arrives
+overlap  local-loop       warns      warns      arrives    raises     raises     arrives    raises     arrives
+overlap  local-timer      warns      warns      arrives    raises     raises     arrives    raises     arrives
+overlap  singleton-end    arrives    warns      arrives    arrives    arrives    arrives    arrives    arrives
+overlap  sharded-end      warns      warns      arrives    raises     raises     arrives    raises     arrives
+overlap  local-end        warns      warns      warns      raises     raises     raises     raises     arrives
+
+all      client           warns      warns      -          raises     raises     -          arrives    arrives
+all      method           warns      warns      arrives    raises     raises     arrives    raises     arrives
+all      job              warns      arrives    arrives    raises     arrives    arrives    arrives    arrives
+all      singleton-timer  arrives    warns      arrives    arrives    raises     arrives    arrives    arrives
+all      entity-timer     arrives    warns      arrives    arrives    raises     arrives    arrives    arrives
+all      local-loop       warns      warns      arrives    raises     raises     arrives    raises     arrives
+all      local-timer      warns      warns      arrives    raises     raises     arrives    raises     arrives
+all      singleton-end    warns      warns      arrives    raises     raises     arrives    raises     arrives
+all      sharded-end      warns      warns      arrives    raises     raises     arrives    raises     arrives
+all      local-end        warns      warns      warns      raises     raises     raises     raises     arrives
+"""
+
+ROWS_OF_THE_GUIDE = {
+    "A client": ["client"],
+    "A method that a client has called": ["method"],
+    "A job": ["job"],
+    "A timer of a singleton": ["singleton-timer"],
+    "A timer of an `Entity`": ["entity-timer"],
+    "A clean-up of a sharded actor or a singleton": ["sharded-end", "singleton-end"],
+    "A loop or timer of a local actor": ["local-loop", "local-timer"],
+    "A clean-up of a local actor": ["local-end"],
+}
+COLUMNS_OF_THE_GUIDE = [["leave"], ["restart", "overlap"], ["all"]]
+
+
+def read_table() -> dict[Cell, str]:
+    hows, receivers, *rows = (line.split() for line in TABLE.splitlines() if line)
+    return {
+        Cell(stop, sender, how, receiver): outcome
+        for stop, sender, *outcomes in rows
+        for how, receiver, outcome in zip(hows, receivers, outcomes, strict=True)
+        if outcome != "-"
+    }
+
+
+OUTCOMES = read_table()
+
+
+def is_selected(cell: Cell) -> bool:
+    """Whether a cell runs without the mark ``long``. The selection has each stop, sender and receiver."""
+    if cell.stop == "restart":
+        return cell.sender == "client" or (cell.how == "tell" and cell.receiver != "local")
+    return cell.how == "tell" and cell.sender in ("client", "local-end")
+
+
+@pytest.mark.parametrize(
+    "cell", [pytest.param(cell, id="-".join(cell), marks=() if is_selected(cell) else pytest.mark.long) for cell in OUTCOMES]
+)
+def test_message_has_the_outcome_in_the_table(cell: Cell) -> None:
+    """K10, L4, S2, S12, S17."""
+    ledger = run_cell(cell)
+
+    assert len(ledger.sent_at) > len(ledger.backlog) > 0
+    assert not ledger.lost_in_silence()
+    assert set(ledger.saved().values()) == {1}
+    assert not ledger.early_loads
+    assert ledger.outcome() == OUTCOMES[cell]
+    if cell.stop != "all":
+        assert ledger.backlog <= ledger.saved().keys()
+        if OUTCOMES[cell] == "arrives":
+            assert not [text for _, text in ledger.warnings if LOSS.search(text)]
+
+
+@pytest.mark.parametrize("title", ROWS_OF_THE_GUIDE)
+def test_guide_agrees_with_the_table(title: str) -> None:
+    guide = (Path(__file__).parents[2] / "docs/how-to/roll-out.md").read_text()
+    [row] = [line for line in guide.splitlines() if line.startswith(f"| {title} |")]
+
+    for stops, text in zip(COLUMNS_OF_THE_GUIDE, row.strip("| ").split(" | ")[1:], strict=True):
+        cells = [cell for cell in OUTCOMES if cell.stop in stops and cell.sender in ROWS_OF_THE_GUIDE[title]]
+        all_arrive = all(OUTCOMES[cell] == "arrives" for cell in cells)
+        assert text == "arrives" if all_arrive else "can fail" in text
