@@ -141,7 +141,7 @@ class Room(Receiver):
 
 class Journal(Receiver):
     def _key(self) -> str:
-        return self.ctx.system.node_id
+        return self.ctx.cluster.node_id
 
 
 class Account(Entity[list[int]]):

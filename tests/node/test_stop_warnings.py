@@ -25,7 +25,7 @@ class Room(Actor):
     async def _row(self) -> AsyncIterator[None]:
         yield
         await trio.sleep(3)
-        self._saves.append(self.ctx.system.node_id)
+        self._saves.append(self.ctx.cluster.node_id)
 
     async def visit(self, seconds: float = 0.0) -> None:
         await trio.sleep(seconds)
@@ -121,7 +121,9 @@ def test_dead_letters_of_a_leaving_node_name_the_reason() -> None:
             tasks.start_soon(system.leave)
             await trio.sleep(1)
             singleton.tell(1)
-            assert (await anext(letters)).reason == "a is leaving the cluster"
+            letter = await anext(letters)
+            assert isinstance(letter, DeadLetter)
+            assert letter.reason == "a is leaving the cluster"
 
     simulate(scenario, seed=1)
 
