@@ -125,7 +125,7 @@ MUTANTS = [
         "D8-back-off",
         "a message that fails is set aside after seconds",
         "durable/entities/test_back_off.py::test_failing_message_is_tried_for_about_an_hour_with_growing_delays",
-        ("ActorInbox.failed", "len(RETRY_DELAYS)", "4"),
+        ("ActorInbox.failed", "stored.failures < len(RETRY_DELAYS)", "stored.failures < 4"),
     ),
     mutant(
         "D8-sender",
@@ -180,6 +180,12 @@ MUTANTS = [
         "a snapshot of another version is used",
         "durable/engine/test_snapshots.py::test_snapshot_of_another_version_is_built_again_once",
         ("StateRecovery.recover", "actor.state.is_outdated(stored.state)", "False"),
+    ),
+    mutant(
+        "D11-unknown",
+        "a release that lacks a field overwrites its only copy",
+        "durable/engine/test_snapshots_in_rollbacks.py::test_rollback_keeps_a_field_whose_events_are_deleted[sqlite]",
+        ("DurableState.add_snapshot", "self._unknown is not None", "False"),
     ),
     mutant(
         "D11-event",
