@@ -86,8 +86,11 @@ def test_node_refuses_what_it_could_not_run(
 @pytest.mark.skipif(sys.platform == "win32", reason="it needs SIGTERM")
 async def test_node_names_the_missing_role_of_a_job_and_does_not_claim_to_serve_it(tmp_path: Path) -> None:
     jobs = "@job(role='cpu')\ndef resize(): ...\n@job(role='gpu')\ndef transcode(): ..."
-    (tmp_path / "media.py").write_text(f"from casty_trio import job\n{jobs}")
+    entities = (
+        "class Album(Entity[int], role='cpu'):\n    async def add(self) -> None: ...\nclass Film(Album, role='gpu'): ..."
+    )
+    (tmp_path / "media.py").write_text(f"from casty_trio import Entity, job\n{jobs}\n{entities}")
     async with running_node(tmp_path, "media", "--role=cpu") as log:
         await until(lambda: "from media" in log.read_text())
-    assert "serves resize from media" in log.read_text()
+    assert "serves resize, Album from media" in log.read_text()
     assert "transcode runs only on nodes with the role 'gpu'" in log.read_text()

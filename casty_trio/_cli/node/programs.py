@@ -23,6 +23,7 @@ from casty_trio._base.refs.call import is_actor_class
 from casty_trio._cli.imports import import_object
 from casty_trio._cli.node.process import node_log
 from casty_trio._durable.entities.entity import Entity
+from casty_trio._durable.entities.options import options_of as entity_options_of
 from casty_trio._node.system import ClusteredActorSystem
 from casty_trio._wire.serialization.types.message_types import signature_of
 from casty_trio._workflows.workflow import JobBase, is_workflow, options_of, workflow_class
@@ -100,10 +101,18 @@ def _check_constructor(name: str, cls: Any, usage: str) -> None:
         raise SettingsError(f"{name} needs arguments: {advice}") from None
 
 
+def _runs_on(system: ClusteredActorSystem, member: Any) -> bool:
+    """Whether the roles and the queues of a node let it run an entity, a workflow or a job."""
+    if is_workflow(member):
+        workflows = system._cluster.workflows  # pyright: ignore[reportPrivateUsage] # the chosen queues are not public
+        return workflows.runs_here(options_of(member))
+    return entity_options_of(member).role in (None, *system.self_node.roles)
+
+
 def _serve_all(module_name: str, members: dict[str, Any], system: ClusteredActorSystem) -> None:
     served: list[str] = []
     for name, member in members.items():
         system.serve(member)
-        if not is_workflow(member) or options_of(member).role in (None, *system.self_node.roles):
+        if _runs_on(system, member):
             served.append(name)
     node_log(system.node_id).info("serves %s from %s", ", ".join(served) or "nothing", module_name)

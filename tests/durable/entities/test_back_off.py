@@ -7,6 +7,7 @@ from itertools import pairwise
 import anyio
 import pytest
 
+from casty_trio import Every
 from casty_trio.stores import MemoryStore
 from casty_trio.testing import TestSystem
 from tests.durable.entities.notebooks import Desk, Notebook, open_desk
@@ -201,3 +202,13 @@ async def test_log_announces_the_back_off_once(caplog: pytest.LogCaptureFixture)
         assert "/Notebook/ann has failed on a stored message, and tries it again for about an hour" in caplog.text
         await desk.node.advance(30 * MINUTE)
     assert caplog.text.count("tries it again") == 1
+
+
+async def test_log_says_that_a_recurring_timer_is_retried_until_it_is_next_due(caplog: pytest.LogCaptureFixture) -> None:
+    async def schedule(self: Notebook) -> None:
+        self.ctx.schedule("failing", Every(minutes=1), self.run, desk.add(Outage()))
+
+    async with open_desk() as desk:
+        await desk.run(schedule)
+        await desk.node.advance(MINUTE + 1)
+    assert "the timer 'failing', and tries it again until it is next due" in caplog.text

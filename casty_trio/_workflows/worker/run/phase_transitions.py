@@ -12,6 +12,7 @@ from casty_trio._stores.runs.records import MAX_UNREAD_BYTES
 from casty_trio._wire.serialization.error_replies import Raised
 from casty_trio._workflows.records import MAX_WARNINGS, Phase, RunOutcome, WorkflowState, encode_record, short_text
 from casty_trio._workflows.replay.execution import ENDED, End, PauseReason
+from casty_trio._workflows.worker.run.step_retries import reason_of_paused_steps
 from casty_trio._workflows.worker.run.tracebacks import checksum_of, keep_traceback
 from casty_trio._workflows.worker.run.transaction import WorkflowTransaction
 
@@ -74,7 +75,7 @@ def _set_status(transaction: WorkflowTransaction, has_work: bool) -> None:
     failures = state.failures.values()
     # A workflow needs an operator if it has paused, if a step has no attempts left, or if a call was set aside. Without a
     # reason, such a workflow would show as running for ever, and nobody would resume it.
-    reason = state.pause or next((each.reason for each in failures if each.reason), "")
+    reason = state.pause or (reason_of_paused_steps(state) if failures else "")
     reason = reason or (set_aside_reason(state) if state.set_aside else "")
     commit.is_hung = attempts.is_hung
     # The thread of a step that has outlived its time limit may never return, so it does not count as work.
