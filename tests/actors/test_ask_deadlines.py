@@ -158,8 +158,7 @@ async def test_shielded_asks_time_out_in_a_cancelled_system(autojump_clock: Mock
 
 @only_on_asyncio
 @pytest.mark.usefixtures("autojump_clock")
-@pytest.mark.parametrize("is_idle", [False, True], ids=["through the mailbox", "in the task of the asker"])
-async def test_deadline_includes_cancel_scopes_but_no_timeouts_of_asyncio(is_idle: bool) -> None:
+async def test_deadline_includes_cancel_scopes_but_no_timeouts_of_asyncio() -> None:
     """L5."""
 
     def seconds_left(ctx: Ctx, message: Any) -> None:
@@ -167,8 +166,6 @@ async def test_deadline_includes_cancel_scopes_but_no_timeouts_of_asyncio(is_idl
 
     async with ActorSystem() as system:
         ref = system.spawn(Behaviors.receive(seconds_left))
-        if is_idle:
-            await wait_all_tasks_blocked()
         async with asyncio.timeout(2):
             with anyio.fail_after(3):
                 assert await system.ask(ref, Get) == 3

@@ -146,6 +146,37 @@ async def test_other_tasks_run_between_the_jobs_of_actors(
     assert max_in_a_row <= JOBS // 3
 
 
+async def test_resource_that_opens_overtakes_the_waiting_actors() -> None:
+    """C5: otherwise, each ``await`` of the opening would wait for one job of each busy actor."""
+    jobs, awaits = Jobs(total=-1), 3
+
+    class Busy(Actor):
+        async def on_start(self) -> None:
+            self.ctx.start_soon(self._work)
+
+        async def _work(self) -> None:
+            while not jobs.finished.is_set():
+                jobs.work()
+                await anyio.lowlevel.checkpoint()
+
+    class Room(Actor):
+        @resource
+        async def _row(self) -> AsyncIterator[None]:
+            before = jobs.done
+            for _ in range(awaits):
+                await anyio.sleep(0.001)
+            jobs_meanwhile.append(jobs.done - before)
+            jobs.finished.set()
+            yield
+
+    jobs_meanwhile: list[int] = []
+    async with ClusteredActorSystem("shop", "127.0.0.1", 0, "one") as system:
+        for _ in range(JOBS):
+            system.spawn(Behaviors.of(Busy))
+        await system.start(Room)
+    assert jobs_meanwhile[0] < awaits * JOBS / 2
+
+
 async def test_handler_that_is_cancelled_while_it_waits_for_its_turn_keeps_what_it_has_received() -> None:
     jobs, received = Jobs(), list[int]()
     sender, receiver = anyio.create_memory_object_stream[int](0)

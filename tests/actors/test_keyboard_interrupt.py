@@ -61,7 +61,7 @@ def interrupt(at: int, loop_name: str) -> bool:
 
 
 def test_ctrl_c_at_any_moment_ends_the_program(loop_name: str) -> None:
-    """L3: also while a system starts, an actor is spawned, or a handler runs in the task of an asker."""
+    """L3: also while a system starts, an actor is spawned, or a handler runs."""
     at = 1
     while interrupt(at, loop_name):
         at += 1 if loop_name == "trio" else 7  # asyncio reacts only at the next `await`

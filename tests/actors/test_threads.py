@@ -92,7 +92,7 @@ async def ask_from_another_system(ref: ActorRef[ActorRef[int]]) -> None:
 
 @pytest.mark.parametrize("mailbox", [None, Mailbox(5)])
 async def test_ask_of_a_system_in_another_thread_raises_an_error(run: Run, mailbox: Mailbox | None) -> None:
-    """L5: the handler of an idle actor never runs in the thread of the asker."""
+    """L5: the actor does not get the message."""
     async with ActorSystem() as system:
         ref = system.spawn(adding_actor(), mailbox=mailbox)
         await wait_all_tasks_blocked()

@@ -1,7 +1,7 @@
 """Watches actors that do not keep up: logs slow handlers and growing mailboxes, and enforces the time limit of handlers.
 
 Only handlers that await something are watched here. A plain function that takes long blocks the event loop, and the
-`Watchdog` reports it. So plain handlers cost nothing, also in the task of an asker. The others cost one entry in a dict.
+`Watchdog` reports it. So plain handlers cost nothing. The others cost one entry in a dict.
 
 There is no periodic task. One deadline serves all handlers, and a handler causes only a few warnings. So a virtual clock
 comes to rest even if a handler never ends.

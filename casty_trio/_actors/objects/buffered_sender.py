@@ -124,7 +124,7 @@ class BufferedSender:
             # The windows of many streams together would overflow the connection. So each one moves item by item for now.
             await self.flush()
         # A generator without ``await`` would otherwise keep all other tasks waiting, also the one that writes its items.
-        await self._runtime.checkpoint_if_due()
+        await self._runtime.stream_time_slice.checkpoint_if_due()
 
     async def flush(self, *, is_complete: bool = False) -> None:
         """Wait until all items are confirmed, or a receipt has failed.

@@ -379,26 +379,3 @@ def test_ask_of_a_stopped_actor_fails_although_its_path_is_used_again() -> None:
                     await node.ask(ref, request(GetAll))
 
     simulate(scenario, 1)
-
-
-def test_idle_actor_replies_to_another_node_without_a_task_switch() -> None:
-    """The task that reads the connection calls a plain handler. Queued messages are handled first."""
-
-    async def scenario(sim: Simulation) -> None:
-        async with running_nodes(sim) as [one, other]:
-            tasks: list[str] = []
-
-            def receive(ctx: Any, message: ActorRef[Any] | int) -> None:
-                tasks.append(trio.lowlevel.current_task().name)
-                if not isinstance(message, int):
-                    message.tell(len(tasks))
-
-            one.spawn(Behaviors.receive(receive), "actor")
-            ref: ActorRef[Any] = other.resolve(uri(1, "/actor"))
-            assert await other.ask(ref, lambda reply_to: reply_to) == 1
-            assert tasks[0] != "/actor"
-            ref.tell(1)
-            assert await other.ask(ref, lambda reply_to: reply_to) == 3
-            assert tasks[1:] == ["/actor", "/actor"]
-
-    simulate(scenario, 1)

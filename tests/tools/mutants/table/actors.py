@@ -12,10 +12,10 @@ MUTANTS = [
         ("MailboxChannel.put_back", "reversed(items)", "items"),
     ),
     mutant(
-        "L1-task",
-        "an async handler without await runs in the task of its asker",
-        "actors/test_direct_asks.py::test_async_handler_without_await_runs_in_the_task_of_its_actor",
-        ("ActorCell._handle", "ask is None and type(result) is CoroutineType and ...", "type(result) is CoroutineType"),
+        "L1-checkpoint",
+        "an ask that ends immediately lets no other task run",
+        "node/test_tasks_of_handlers.py::test_ask_that_ends_immediately_lets_other_tasks_run",
+        ("ActorRuntime.ask", "await cancel_shielded_checkpoint()", "pass"),
     ),
     mutant(
         "L2",

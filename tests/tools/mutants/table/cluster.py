@@ -37,7 +37,19 @@ MUTANTS = [
         "C5-resources",
         "all resources that are ready open before the next heartbeat",
         "actors/test_busy_node.py::test_other_tasks_run_between_the_jobs_of_actors[trio-resources]",
-        ("OpenResources._enter_and_leave", "partial(gate.guard, self._cell, enter)", "enter"),
+        ("OpenResources._enter_and_leave", "partial(gate.guard, self._cell, enter, is_opening=True)", "enter"),
+    ),
+    mutant(
+        "C5-store",
+        "a busy event loop never waits for the thread of its database",
+        "stores/test_database_thread.py::test_late_call_gets_short_turns_at_growing_intervals",
+        ("DatabaseThread.call", "anyio.move_on_after(delay)", "anyio.move_on_after(None)"),
+    ),
+    mutant(
+        "C5-openings",
+        "a resource that opens waits behind all busy actors after each await",
+        "actors/test_busy_node.py::test_resource_that_opens_overtakes_the_waiting_actors",
+        ("FairnessGate._serve_queue", "of_favored_actors | self._openings", "of_favored_actors"),
     ),
     mutant(
         "C5-busy",

@@ -1,9 +1,9 @@
-"""Asks of idle actors with plain handlers. The handler runs in the task of the asker, and all guarantees hold."""
+"""Asks of actors that wait for their next message. `tests/node/test_tasks_of_handlers.py` has remote asks, too."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Any
 
@@ -43,33 +43,6 @@ async def spawn_idle(system: ActorSystem, behavior: Behavior[Any], **options: An
     ref = system.spawn(behavior, **options)
     await wait_all_tasks_blocked()
     return ref
-
-
-async def count_task_switches(ask: Callable[[], Awaitable[object]]) -> int:
-    """How often another task runs during an ask."""
-    runs = 0
-
-    async def count() -> None:
-        nonlocal runs
-        while True:
-            await anyio.lowlevel.checkpoint()
-            runs += 1
-
-    async with anyio.create_task_group() as nursery:
-        nursery.start_soon(count)
-        await anyio.lowlevel.checkpoint()
-        before = runs
-        await ask()
-        passed = runs - before
-        nursery.cancel_scope.cancel()
-    return passed
-
-
-async def test_idle_actor_replies_without_a_task_switch(autojump_clock: MockClock) -> None:
-    async with ActorSystem() as system:
-        ref = await spawn_idle(system, counter(3))
-        assert await system.ask(ref, Get) == 3  # starts the millisecond after which other tasks run
-        assert await count_task_switches(lambda: system.ask(ref, Get)) == 0
 
 
 async def test_queued_messages_are_handled_before_the_ask() -> None:
@@ -333,22 +306,7 @@ async def test_other_tasks_run_during_an_endless_loop_of_asks(autojump_clock: Mo
                 nursery.start_soon(_cancel_after_ten_checkpoints, scope)
                 while True:
                     await system.ask(ref, Get)
-        assert message_counts(system).handled < 20_000
-
-
-async def test_other_tasks_run_after_handlers_took_a_millisecond(autojump_clock: MockClock) -> None:
-    def advance_clock_and_reply(ctx: Ctx, reply_to: Ref) -> None:
-        autojump_clock.jump(0.002)
-        reply_to.tell(None)
-
-    async with ActorSystem("s") as system:
-        ref = await spawn_idle(system, Behaviors.receive(advance_clock_and_reply))
-
-        async def ask_often() -> None:
-            for _ in range(10):
-                await system.ask(ref, lambda reply_to: reply_to)
-
-        assert await count_task_switches(ask_often) > 2
+        assert message_counts(system).handled <= 10
 
 
 async def _cancel_after_ten_checkpoints(scope: anyio.CancelScope) -> None:
@@ -430,21 +388,3 @@ async def test_asked_handler_may_cancel_the_scope_of_the_system(sends_to_itself:
             ref = await spawn_idle(system, Behaviors.receive(stop))
             await system.ask(ref, lambda reply_to: reply_to)
     assert scope.cancelled_caught
-
-
-async def test_async_handler_without_await_runs_in_the_task_of_its_actor() -> None:
-    """L1."""
-    tasks: list[str | None] = []
-
-    async def receive(ctx: Ctx, reply_to: Any) -> None:
-        tasks.append(anyio.get_current_task().name)
-        if reply_to is not None:
-            reply_to.tell("done")
-
-    async with ActorSystem() as system:
-        ref = system.spawn(Behaviors.receive(receive), "actor")
-        for _ in range(3):
-            ref.tell(None)
-        await wait_all_tasks_blocked()
-        await system.ask(ref, lambda reply_to: reply_to)
-    assert tasks == ["/actor"] * 4
