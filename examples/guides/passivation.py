@@ -11,7 +11,7 @@ import anyio
 from casty_trio import Actor, Behaviors, ClusteredActorSystem, Passivation, resource
 
 SAVED: dict[str, int] = {}
-"""Stands in for a database. With a real one, use transactions and fencing: see docs/how-to/fence-your-database.md."""
+"""Stands in for a database. database_pool.py has a real one, with a pool of connections and transactions."""
 
 
 @dataclass

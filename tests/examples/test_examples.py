@@ -29,7 +29,7 @@ from tests.helpers.run_program import run_program
 EXAMPLES = Path(__file__).parents[2] / "examples"
 NURSERIES = EXAMPLES / "nurseries"
 ONLY_TRIO = {EXAMPLES / "shipping_under_faults.py", *NURSERIES.glob("*.py")}
-ONLY_ASYNCIO = set((EXAMPLES / "agent_libraries").glob("*.py"))
+ONLY_ASYNCIO = {EXAMPLES / "guides" / "database_pool.py", *(EXAMPLES / "agent_libraries").glob("*.py")}
 ENDLESS = {EXAMPLES / "chat", EXAMPLES / "dashboard", EXAMPLES / "imports"}  # they have tests of their own
 
 

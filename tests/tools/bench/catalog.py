@@ -8,7 +8,7 @@ OURS = "casty_trio"
 
 @dataclass(frozen=True)
 class Row:
-    """The same work on several frameworks.
+    """The same work on several frameworks, or on casty_trio under several loads.
 
     Attributes:
         title: the first cell.
@@ -23,6 +23,15 @@ class Row:
     @property
     def is_rate(self) -> bool:
         return self.key.endswith("per_s")
+
+    @property
+    def has_peers(self) -> bool:
+        """Whether the columns are frameworks. Otherwise, all programs of the row are ours."""
+        return OURS in self.programs and len(self.programs) > 1
+
+    @property
+    def our_programs(self) -> list[str]:
+        return [self.programs[OURS]] if self.has_peers else list(self.programs.values())
 
 
 LOCAL = {OURS: "local messages plain", "pykka": "pykka_local", "xoscar": "xoscar_actors local"}
@@ -62,6 +71,21 @@ PLAIN_JOBS = {name: f"queues {name.lower()} default" for name in (OURS, "Celery"
 UNEVEN = {name: f"queues {name.lower()} uneven" for name in (OURS, "Celery")}
 SPAWNING = {OURS: "local actors plain"}
 MONITORED = {OURS: "monitored_calls"}
+ACTOR_LOADS = {"Idle node": "idle", "One busy actor": "actor", "20 busy actors": "actors"}
+JOB_LOADS = {"In a thread": "thread", "... with a short switch interval": "switching", "With `process=True`": "process"}
+STORED_OPERATIONS = {"Call of an entity": "call_ms", "Async job": "async_job_ms", "Workflow of three steps": "workflow_ms"}
+PLAIN_OPERATIONS = {
+    "Plain job with 100 queries": "plain_job_ms",
+    "... with `process=True`": "process_job_ms",
+    "... on another node": "other_node_job_ms",
+}
+
+
+def under_loads(store: str, loads: Mapping[str, str], operations: Mapping[str, str]) -> list[Row]:
+    """A row for each operation, with a column for each load."""
+    programs = {column: f"mixed_load {store} {load}" for column, load in loads.items()}
+    return [Row(title, key, programs) for title, key in operations.items()]
+
 
 TABLES: Mapping[str, Sequence[Row]] = {
     "Method calls per second": (
@@ -129,6 +153,9 @@ TABLES: Mapping[str, Sequence[Row]] = {
         Row("Uneven jobs, times the ideal duration", "uneven_times", UNEVEN),
         Row("... if three workers join late", "joining_times", UNEVEN),
     ),
+    "Milliseconds with SQLite": under_loads("sqlite", ACTOR_LOADS, STORED_OPERATIONS | PLAIN_OPERATIONS),
+    "Milliseconds with PostgreSQL": under_loads("postgres", ACTOR_LOADS, STORED_OPERATIONS | PLAIN_OPERATIONS),
+    "Milliseconds beside a job that computes": under_loads("sqlite", JOB_LOADS, STORED_OPERATIONS),
     "Calls per second, by kind": (
         Row("A method without `await`", "call_64_per_s", {OURS: CALLS[OURS]}),
         Row("A method with `await`", "await_call_64_per_s", {OURS: CALLS[OURS]}),
@@ -186,6 +213,9 @@ GROUPS: Sequence[Sequence[str]] = (
     ("queues pgqueuer tuned", "queues casty_trio tuned", "queues celery tuned", "queues procrastinate tuned"),
     ("queues celery default", "queues casty_trio default", "queues procrastinate default"),
     ("queues casty_trio uneven", "queues celery uneven"),
+    [f"mixed_load sqlite {load}" for load in ACTOR_LOADS.values()],
+    [f"mixed_load postgres {load}" for load in ACTOR_LOADS.values()],
+    [f"mixed_load sqlite {load}" for load in JOB_LOADS.values()],
     ("reentrant_calls",),
     ("local actors plain",),
     ("monitored_calls",),
@@ -197,7 +227,7 @@ Rows that share a program are in the same group.
 
 ROWS = [row for rows in TABLES.values() for row in rows]
 PROGRAMS = [program for group in GROUPS for program in group]
-OUR_PROGRAMS = list(dict.fromkeys(row.programs[OURS] for row in ROWS))
+OUR_PROGRAMS = list(dict.fromkeys(program for row in ROWS for program in row.our_programs))
 LOCAL_COLUMNS = (LOCAL, METHODS, LOCAL_STREAMS, SAVINA, SAVINA_AWAIT)
 LOCAL_PEERS = {each for programs in LOCAL_COLUMNS for each in programs.values()} - {*OUR_PROGRAMS}
 """They run on one core and on all, and the better rate counts. Threads of Python switch much faster on one core."""

@@ -37,10 +37,10 @@ def ratio_cell(row: Row, results: Results, layout: str) -> str:
 
 
 def cells(row: Row, results: Results, *, ranges: bool) -> dict[str, str]:
-    """The median of each measured column. The best of several is bold."""
+    """The median of each measured column. The best of several frameworks is bold."""
     series = results.series(row)
     choose = max if row.is_rate else min
-    best = number(choose(map(median, series.values()))) if len(series) > 1 else None
+    best = number(choose(map(median, series.values()))) if row.has_peers and len(series) > 1 else None
     texts = {}
     for column, figures in series.items():
         text = number(median(figures))
@@ -53,7 +53,7 @@ def cells(row: Row, results: Results, *, ranges: bool) -> dict[str, str]:
 def table(title: str, rows: Sequence[Row], results: Results) -> str:
     """A column for each framework. A table with peers also has a column for the ratio to the best peer."""
     columns = list(dict.fromkeys(column for row in rows for column in row.programs))
-    if len(columns) > 1:
+    if any(row.has_peers for row in rows):
         columns.append(RATIO)
 
     lines = [[title, *columns], ["---", *["---:"] * len(columns)]]

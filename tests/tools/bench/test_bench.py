@@ -93,6 +93,11 @@ def test_table_without_peers_has_the_median_and_the_range_but_no_ratio() -> None
     assert table("title", [row], results).endswith(f"| work | 20<br><small>10{DASH}900</small> |")
 
 
+def test_table_of_loads_has_neither_a_best_figure_nor_a_ratio() -> None:
+    results = Results("", "", {"idle": [{"ms": 20}], "busy": [{"ms": 90}]})
+    assert table("title", [Row("work", "ms", {"Idle": "idle", "Busy": "busy"})], results).endswith("| work | 20 | 90 |")
+
+
 @pytest.mark.parametrize(
     ("rates", "expected"),
     [
