@@ -5,6 +5,7 @@ python examples/guides/database_pool.py
 
 For PostgreSQL, install asyncpg, and pass a URL such as postgresql+asyncpg://shop@localhost/shop. SQLAlchemy needs asyncio.
 An account is saved only when it stops, so a crash loses its latest deposits. If that must not happen, use an Entity.
+With several nodes, also refuse the late save of a node that was paused: see docs/how-to/fence-your-database.md.
 """
 
 from __future__ import annotations

@@ -337,7 +337,7 @@ async def test_second_reply_is_a_dead_letter_that_names_the_actor() -> None:
         assert "/twice" in letter.reason
 
 
-async def test_asks_do_not_fill_a_bounded_mailbox() -> None:
+async def test_handled_asks_leave_no_place_taken_in_a_bounded_mailbox() -> None:
     async with ActorSystem() as system:
         ref = await spawn_idle(system, counter(), mailbox=Mailbox(1, overflow="reject"))
         for _ in range(3):

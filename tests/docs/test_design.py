@@ -5,6 +5,8 @@ import sys
 from pathlib import Path
 from types import FrameType
 
+from anyio.lowlevel import checkpoint
+
 import casty_trio
 from casty_trio import Actor, Behaviors, ClusterClient, ClusteredActorSystem
 from casty_trio.testing import Simulation
@@ -16,6 +18,7 @@ PAGE = Path(__file__).parents[2] / "docs" / "develop/design.md"
 
 class Room(Actor):
     async def say(self, line: str) -> int:
+        await checkpoint()
         return len(line)
 
 

@@ -115,7 +115,8 @@ async def count_rounds(ask: Callable[[], Awaitable[object]]) -> int:
         for _ in range(ASKS):
             await ask()
         group.cancel_scope.cancel()
-        return rounds + 1  # the other task may come later in the current round
+        rounds_so_far = rounds
+    return rounds_so_far + 1  # the other task may come later in the current round
 
 
 @with_each_handler
@@ -141,6 +142,8 @@ async def test_each_ask_is_a_checkpoint(handler: str, place: str) -> None:
 
 
 async def test_ask_that_ends_immediately_lets_other_tasks_run() -> None:
+    """L1."""
+
     async def ask_in_vain() -> None:
         with suppress(ActorStoppedError):
             await system.ask(ref, RecordTask)

@@ -7,7 +7,8 @@ import anyio
 import pytest
 
 from casty_trio import ClusterClient, ClusteredActorSystem
-from tests.tools.bench.programs.mixed_load import MODULE, QUERIES, Counter, async_job, plain_job
+from tests.tools.bench.programs.calls_casty_trio import Counter
+from tests.tools.bench.programs.mixed_load import MODULE, QUERIES, async_job, plain_job
 from tests.tools.bench.programs.serving import server
 
 SECONDS = 300

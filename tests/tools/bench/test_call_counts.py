@@ -11,8 +11,11 @@ exec('''
 def check_arguments(arguments):
     return arguments
 
+def check_reply(reply):
+    return reply
+
 async def ask(*arguments):
-    return await inner(*check_arguments(arguments))
+    return check_reply(await inner(*check_arguments(arguments)))
 ''', layer := {"__name__": "casty_trio.layer", "inner": ActorSystem.ask})
 ActorSystem.ask = layer["ask"]
 """
@@ -25,7 +28,8 @@ def test_counts_are_as_recorded() -> None:
 def test_planted_extra_layer_fails_and_its_functions_are_listed() -> None:
     with pytest.raises(AssertionError, match="local ask: Python calls rose") as failure:
         check_counts(count("local ask", prelude=EXTRA_LAYER), count("local ask"))
-    assert str(failure.value).splitlines()[1:-1] == ["  layer.ask: 0 -> 1", "  layer.check_arguments: 0 -> 1"]
+    listed = str(failure.value).splitlines()[1:-1]
+    assert listed == [f"  layer.{name}: 0 -> 1" for name in ("ask", "check_arguments", "check_reply")]
 
 
 def test_count_may_rise_by_five_percent_and_no_more() -> None:

@@ -7,7 +7,7 @@ from typing import Any
 import anyio
 import pytest
 
-from casty_trio import ClusteredActorSystem, Queue, current_workflow, job
+from casty_trio import Actor, Behaviors, ClusteredActorSystem, Queue, current_workflow, job
 from casty_trio.settings import WorkflowSettings
 from casty_trio.stores import MemoryStore
 from casty_trio.testing import Simulation, simulate
@@ -85,7 +85,8 @@ def test_wait_behind_a_backlog_is_logged_only_if_the_parent_keeps_something(
 ) -> None:
     async def scenario(sim: Simulation) -> None:
         async with gallery(sim, thumbnail, album) as node:
-            handles = [await node.job(album).start("slow", 40) for _ in range(2)]
+            starter: Any = node.job(album)
+            handles = [await starter.start("slow", 40) for _ in range(2)]
             for handle in handles:
                 await handle.result()
 
@@ -113,6 +114,30 @@ def test_wait_for_a_job_that_no_node_serves_gets_only_that_warning(caplog: pytes
 
     simulate(scenario, seed=1)
     assert "no node serves thumbnail" in caplog.text
+    assert warnings_in(caplog) == []
+
+
+def test_job_that_has_ended_is_not_blamed_for_the_wait_of_its_actor(caplog: pytest.LogCaptureFixture) -> None:
+    class Viewer(Actor):
+        def __init__(self, node: Any) -> None:
+            self._node = node
+
+        async def on_start(self) -> None:
+            await anyio.sleep(1)
+            handles = [await self._node.job(thumbnail, queue="slow").start(40) for _ in range(2)]
+            await handles[-1].result()
+
+    @job(queue=MEDIA, name="open_viewer")
+    async def open_viewer() -> None:
+        current_workflow().system.spawn(Behaviors.of(Viewer, current_workflow().system))
+
+    async def scenario(sim: Simulation) -> None:
+        async with gallery(sim, thumbnail, open_viewer) as node:
+            await (await node.job(open_viewer).start()).result()
+            await anyio.sleep(90)
+            assert [info.status async for _, info in node.find(thumbnail)] == ["completed"] * 2
+
+    simulate(scenario, seed=1)
     assert warnings_in(caplog) == []
 
 
