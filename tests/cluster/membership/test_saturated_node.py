@@ -8,7 +8,7 @@ import pytest
 
 from casty_trio import ClusterClient, ClusteredActorSystem
 from tests.tools.bench.programs.calls_casty_trio import Counter
-from tests.tools.bench.programs.mixed_load import MODULE, QUERIES, async_job, plain_job
+from tests.tools.bench.programs.mixed_load import MODULE, async_job, plain_job
 from tests.tools.bench.programs.serving import server
 
 SECONDS = 300
@@ -36,9 +36,9 @@ async def test_saturated_node_stays_a_member_and_runs_its_jobs_and_entities(
                     calls += 1
                     with anyio.fail_after(30):
                         assert await client.entity(Counter, "visits").add(1) == calls
-                        assert await (await client.job(async_job).start()).result() == QUERIES
+                        assert await (await client.job(async_job).start(100)).result() == 100
                         if calls % 20 == 0:
-                            assert await (await client.job(plain_job).start()).result() == QUERIES
+                            assert await (await client.job(plain_job).start(100)).result() == 100
                     assert {member.uid for member in calm.members} == members
 
                     # In a pause, the heartbeats get no help from the turns that the calls give to the threads.

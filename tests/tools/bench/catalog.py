@@ -75,7 +75,7 @@ ACTOR_LOADS = {"Idle node": "idle", "One busy actor": "actor", "20 busy actors":
 JOB_LOADS = {"In a thread": "thread", "... with a short switch interval": "switching", "With `process=True`": "process"}
 STORED_OPERATIONS = {"Call of an entity": "call_ms", "Async job": "async_job_ms", "Workflow of three steps": "workflow_ms"}
 PLAIN_OPERATIONS = {
-    "Plain job with 100 queries": "plain_job_ms",
+    "Plain job with 1 000 queries": "plain_job_ms",
     "... with `process=True`": "process_job_ms",
     "... on another node": "other_node_job_ms",
 }

@@ -26,7 +26,7 @@ from tests.tools.bench.programs.workflows import Steps
 
 MODULE = "tests.tools.bench.programs.mixed_load"
 SECONDS = 1.0
-QUERIES = 100
+QUERIES = 1_000
 BUSY_ACTORS = {"actor": 1, "actors": 20}
 SHORT_SWITCH_INTERVAL = 0.0005
 
@@ -36,10 +36,10 @@ def compute() -> int:
     return sum(each * 7 for each in range(3000))
 
 
-def query() -> int:
+def query(count: int) -> int:
     """Release the GIL for each query, as every database driver does."""
     with closing(sqlite3.connect(":memory:")) as connection:
-        return sum(connection.execute("SELECT 1").fetchone()[0] for _ in range(QUERIES))
+        return sum(connection.execute("SELECT 1").fetchone()[0] for _ in range(count))
 
 
 class Scorer(Actor):
@@ -60,23 +60,23 @@ def compute_in_process() -> None:
 
 
 @job
-async def async_job() -> int:
-    return QUERIES
+async def async_job(count: int) -> int:
+    return count
 
 
 @job
-def plain_job() -> int:
-    return query()
+def plain_job(count: int) -> int:
+    return query(count)
 
 
 @job(process=True)
-def process_job() -> int:
-    return query()
+def process_job(count: int) -> int:
+    return query(count)
 
 
 @job
-def other_node_job() -> int:
-    return query()
+def other_node_job(count: int) -> int:
+    return query(count)
 
 
 async def mean_ms(operation: Callable[[], Awaitable[object]]) -> float:
@@ -94,7 +94,7 @@ async def measure(port: int, *, with_plain_jobs: bool) -> Result:
     async with ClusterClient([("127.0.0.1", port)], "bench") as client:
 
         async def run_job(function: Any) -> None:
-            check(await (await client.job(function).start()).result(), QUERIES)
+            check(await (await client.job(function).start(QUERIES)).result(), QUERIES)
 
         async def run_workflow() -> None:
             workflow = client.workflow(Steps, uuid.uuid4().hex)
