@@ -20,7 +20,9 @@ LEASE = "leases/billing"
 
 @pytest.fixture
 def namespace(tmp_path: Path) -> Namespace:
-    return Namespace(tmp_path)
+    namespace = Namespace(tmp_path)
+    namespace.allow_leases()
+    return namespace
 
 
 def lease_in(namespace: Namespace, ttl: float = 1.0) -> leases.KubernetesLease:

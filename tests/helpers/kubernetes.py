@@ -172,6 +172,12 @@ class Namespace:
         token = self.call("POST", "serviceaccounts/shop/token", {"spec": {}})["status"]["token"]
         (self.folder / "token").write_text(token + "\n")
 
+    def allow_leases(self) -> None:
+        """Add the rule for leases that the documentation names. The manifest uses no lease, so its role lacks that rule."""
+        rule = {"apiGroups": ["coordination.k8s.io"], "resources": ["leases"], "verbs": ["get", "create", "update"]}
+        self.call("PATCH", "roles/shop", {"rules": [*manifest()["Role"]["rules"], rule]})
+        wait_until(lambda: self._may("create", "coordination.k8s.io", "leases"))
+
     def allow_only(self, group: str, resource: str, verbs: list[str], **more: object) -> None:
         """Replace the rules of the role. Afterwards, the account may not list EndpointSlices."""
         self.call(

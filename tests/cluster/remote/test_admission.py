@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Awaitable, Callable
 from dataclasses import fields, replace
+from itertools import product
 from typing import Any
 
 import anyio
@@ -12,7 +13,7 @@ import pytest
 import trio
 from anyio.abc import ByteStream
 
-from casty_trio import ClusteredActorSystem, ShardEnvelope
+from casty_trio import ClusterClient, ClusteredActorSystem, ShardEnvelope
 from casty_trio._actors.metrics.statistics import AccessStatistics
 from casty_trio._cluster.remote.admission import RateLimiter
 from casty_trio._wire.transport.frames import FrameKind
@@ -310,6 +311,20 @@ def test_loopback_address_of_a_node_on_another_machine_is_logged_once(caplog: py
 
     with_node(program)
     assert len([message for message in caplog.messages if "worker announces 127.0.0.1" in message]) == 1
+
+
+def test_failed_handshakes_do_not_use_up_the_limit_of_other_warnings(caplog: pytest.LogCaptureFixture) -> None:
+    """W3."""
+
+    async def program(sim: Simulation, node: ClusteredActorSystem) -> None:
+        for letters in product("abcdefghijk", repeat=2):  # each name gives another warning
+            with pytest.raises(HandshakeError):
+                await ClusterClient([node.address], "".join(letters), env=sim.env("stranger")).__aenter__()
+        node_of(node).throttled_log.warning("lost", "a message was lost")
+
+    with_node(program)
+    assert len([message for message in caplog.messages if "refused a connection" in message]) == 100
+    assert "a message was lost" in caplog.text
 
 
 def test_repeated_refusals_are_counted_and_logged_once(caplog: pytest.LogCaptureFixture) -> None:
