@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
 from typing import Any
 
 import anyio
 import pytest
 from trio.testing import MockClock
 
-from casty_trio import ActorContext, ActorSystem, Behaviors
+from casty_trio import Actor, ActorContext, ActorSystem, Behaviors, resource
 from casty_trio._stores.records import StateClaim, StoredState
 from casty_trio.settings import ActorSettings
 from casty_trio.stores import MemoryStore
@@ -100,6 +100,22 @@ def test_log_has_the_real_time_after_a_handler_has_blocked_the_loop(
     run(main, loop_name, clock)
     (log,) = busy_logs(caplog)
     assert "still busy 6 s after" in log
+
+
+def test_log_names_the_line_of_a_closing_resource(loop_name: str, caplog: pytest.LogCaptureFixture) -> None:
+    class Journal(Actor):
+        @resource
+        async def _lines(self) -> AsyncIterator[None]:
+            yield
+            await anyio.sleep(1.2)
+
+    async def main() -> None:
+        async with ActorSystem() as system:
+            await system.start(Journal, name="journal")
+
+    run(main, loop_name)
+    [line] = busy_logs(caplog)
+    assert "/journal at test_log_of_busy_actors.py:" in line
 
 
 def test_log_names_busy_hooks(loop_name: str, caplog: pytest.LogCaptureFixture) -> None:

@@ -6,11 +6,25 @@ import re
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
 from typing import Any, NamedTuple
 
 import trio
 
-from casty_trio import Actor, Behaviors, ClusterClient, ClusteredActorSystem, Entity, Every, current_workflow, job, resource
+from casty_trio import (
+    Actor,
+    ActorRef,
+    Behavior,
+    Behaviors,
+    ClusterClient,
+    ClusteredActorSystem,
+    Entity,
+    Every,
+    current_workflow,
+    job,
+    resource,
+)
 from casty_trio.errors import CastyError
 from casty_trio.stores import MemoryStore
 from casty_trio.testing import Conditions, Simulation, simulate
@@ -19,7 +33,11 @@ NAMES_IN_LOG = {"sharded": "Room", "singleton": "Board", "entity": "Account", "l
 LOSS = re.compile("drop|lost|refused|not have arrived|unhandled")
 NUMBER_OF_LOSSES = re.compile(r"(?<=\()\d+(?=\))|\d+(?= unhandled| message| tell)")
 IDS = "abcdef"  # enough to have sharded actors on each of three nodes
+SAVERS = ("sharded-saves", "other-saves")  # the receivers that stand for several ways to save; see `start_sharded_savers`
 INTERVAL = 0.2  # seconds between two messages of a steady sender
+BEHAVIOR_SENDERS = {"message-end": "message", "slow-message-end": "message", "post-stop-end": "post-stop"}
+
+CallSaver = Callable[[int], Awaitable[object]]
 
 
 class Cell(NamedTuple):
@@ -38,14 +56,17 @@ class Ledger(logging.Handler):
         failed: the messages whose senders got an error.
         cancelled: the messages whose senders were cancelled while they waited.
         rows: the saved messages of each receiver.
-        unfinished: the rows that are loaded and not saved, and the running clean-ups of senders.
+        unfinished: the rows that are loaded and not saved.
         early_loads: the rows that were loaded before the previous actor had saved them.
+        second_saves: the rows that one actor has saved twice.
+        savers: for each node, the function that calls each type of its `SAVERS`.
     """
 
     def __init__(self, cell: Cell) -> None:
         super().__init__(logging.WARNING)
         self.cell = cell
         self.is_sending = False
+        self.is_stopping = False
         self.sent_at: list[float] = []
         self.backlog: set[int] = set()
         self.handled: set[int] = set()
@@ -54,6 +75,8 @@ class Ledger(logging.Handler):
         self.rows: dict[str, list[int]] = {}
         self.unfinished: Counter[str] = Counter()
         self.early_loads: list[str] = []
+        self.second_saves: list[str] = []
+        self.savers: dict[str, dict[str, CallSaver]] = {}
         self.journals: dict[str, Journal] = {}  # by the id of their node
         self.warnings: list[tuple[float, str]] = []
         self.stop_ended_at = 0.0
@@ -85,7 +108,7 @@ class Ledger(logging.Handler):
 
         rest = self.lost()
         for time, text in self.warnings:
-            if NAMES_IN_LOG[self.cell.receiver] in text and LOSS.search(text):
+            if self.cell.receiver not in SAVERS and NAMES_IN_LOG[self.cell.receiver] in text and LOSS.search(text):
                 covered = [number for number in sorted(rest) if (self.sent_at[number] > boundary) == (time > boundary)]
                 count = NUMBER_OF_LOSSES.search(text)
                 rest -= set(covered[: int(count[0])] if count else covered)
@@ -104,30 +127,48 @@ ledgers: list[Ledger] = []  # the last one belongs to the running simulation
 # --- Receivers --------------------------------------------------------------------------------------------------------
 
 
+class Row:
+    """The numbers of one actor, from its start to its end. It needs ``seconds`` to save them."""
+
+    def __init__(self, key: str, seconds: float = 1) -> None:
+        self._seconds = seconds
+        self._ledger = ledgers[-1]
+        self._key = key
+        self._is_saved = False
+        if self._ledger.unfinished[key]:
+            self._ledger.early_loads.append(key)
+        self._ledger.unfinished[key] += 1
+        self._numbers = list(self._ledger.rows.get(key, []))
+
+    async def add(self, number: int) -> None:
+        await handle(number)
+        self._numbers.append(number)
+
+    async def save(self) -> None:
+        if self._is_saved:
+            self._ledger.second_saves.append(self._key)
+        self._is_saved = True
+        await trio.sleep(self._seconds)
+        self._ledger.rows[self._key] = list(self._numbers)
+        self._ledger.unfinished[self._key] -= 1
+
+
 class Receiver(Actor):
-    """Keeps its numbers in memory, and needs a second to save them at its end."""
+    """Keeps its numbers in memory, and saves them when its resource closes."""
 
     def _key(self) -> str:
         return type(self).__name__
 
     @resource
-    async def _numbers(self) -> AsyncIterator[list[int]]:
-        ledger = ledgers[-1]
-        key = self._key()
-        if ledger.unfinished[key]:
-            ledger.early_loads.append(key)
-        ledger.unfinished[key] += 1
-        numbers = list(ledger.rows.get(key, []))
+    async def _row(self) -> AsyncIterator[Row]:
+        row = Row(self._key())
         try:
-            yield numbers
+            yield row
         finally:
-            await trio.sleep(1)
-            ledger.rows[key] = list(numbers)
-            ledger.unfinished[key] -= 1
+            await row.save()
 
     async def add(self, number: int) -> None:
-        await handle(number)
-        self._numbers.append(number)
+        await self._row.add(number)
 
 
 class Board(Receiver):
@@ -166,20 +207,146 @@ async def handle(number: int) -> None:
     ledger.handled.add(number)
 
 
+# --- The other ways to save -------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True)
+class Add:
+    number: int
+    reply_to: ActorRef[None]
+
+
+@dataclass(frozen=True)
+class Close:
+    pass
+
+
+def with_clean_up(way: str, start: Callable[[], Any]) -> Behavior[Add | Close]:
+    """A behaviour that gets a `Row` or a `Farewell` from ``start``, and saves in ``post_stop`` or at its stop message."""
+    rows: list[Any] = []
+
+    async def receive(ctx: object, message: Add | Close) -> Behavior[Add | Close]:
+        if isinstance(message, Close):
+            await rows[-1].save()
+            return Behaviors.stopped()
+        await rows[-1].add(message.number)
+        message.reply_to.tell(None)
+        return Behaviors.same()
+
+    return Behaviors.with_lifecycle(
+        Behaviors.receive(receive),
+        pre_start=lambda ctx: rows.append(start()),
+        post_stop=(lambda ctx: rows[-1].save()) if way == "post-stop" else None,
+    )
+
+
+def spawn_sharded(node: ClusteredActorSystem, way: str, name: str, start: Callable[[str], Any]) -> CallSaver:
+    def factory(key: str) -> Behavior[Add | Close]:
+        return with_clean_up(way, partial(start, f"{name}/{key}"))
+
+    stop_message = None if way == "post-stop" else Close()
+    node.spawn(
+        Behaviors.sharded(factory, num_shards=4, stop_message=stop_message, remember_entities=way == "remembered"), name
+    )
+    return lambda number: node.ask(node.entity_ref(name, IDS[number % len(IDS)]), Add, number)
+
+
+class Shelf(Receiver):
+    def __init__(self, name: str) -> None:
+        self._name = name
+
+    def _key(self) -> str:
+        return f"{self._name}/{self.ctx.id}"
+
+
+class WarmWallet(Entity[int], num_shards=4):
+    @resource
+    async def _row(self) -> AsyncIterator[Row]:
+        row = Row(f"{type(self).__name__}/{self.ctx.id}")
+        try:
+            yield row
+        finally:
+            await row.save()
+
+    async def add(self, number: int) -> None:
+        await self._row.add(number)
+
+
+class ColdWallet(WarmWallet, num_shards=4):
+    pass
+
+
+def start_sharded_savers(node: ClusteredActorSystem) -> dict[str, CallSaver]:
+    """Start two types for each way. A *cold* type gets its first call during the stop, so it may have no actor then."""
+
+    def call_shelf(name: str, number: int) -> Awaitable[None]:
+        return node.proxy(Shelf, node.entity_ref(name, IDS[number % len(IDS)])).add(number)
+
+    def call_wallet(cls: type[WarmWallet], number: int) -> Awaitable[None]:
+        return node.entity(cls, IDS[number % len(IDS)]).add(number)
+
+    def daemon(index: int, count: int) -> Behavior[Add | Close]:
+        return with_clean_up("message", partial(Row, f"daemon/{index}"))
+
+    savers: dict[str, CallSaver] = {}
+    for state, wallet in ("warm", WarmWallet), ("cold", ColdWallet):
+        for way in "message", "remembered", "post-stop":
+            savers[f"{state}-{way}"] = spawn_sharded(node, way, f"{state}-{way}", Row)
+        node.spawn(Behaviors.sharded(Behaviors.of(Shelf, state), num_shards=4), state)
+        savers[f"{state}-resource"] = partial(call_shelf, state)
+        node.serve(wallet)
+        savers[f"{state}-entity"] = partial(call_wallet, wallet)
+
+    daemons = node.spawn(Behaviors.daemons(daemon, 3, stop_message=Close()), "daemon")
+    savers["daemon"] = lambda number: node.ask(daemons.worker(number % 3), Add, number)
+    return savers
+
+
+def start_other_savers(node: ClusteredActorSystem) -> dict[str, CallSaver]:
+    """Start the singletons and local actors. Their saves would delay the moves of shards, which hides races."""
+    behaviors = {
+        "one-message": Behaviors.singleton(with_clean_up("message", partial(Row, "one-message")), stop_message=Close()),
+        "one-post-stop": Behaviors.singleton(with_clean_up("post-stop", partial(Row, "one-post-stop"))),
+        "local-post-stop": with_clean_up("post-stop", partial(Row, node.node_id, 0.5)),  # within `hook_timeout`
+    }
+    return {name: partial(node.ask, node.spawn(behavior, name), Add) for name, behavior in behaviors.items()}
+
+
 # --- Senders ----------------------------------------------------------------------------------------------------------
 
 
 async def send(system: Any, ctx: Any = None, *, is_backlog: bool = False) -> None:
-    """Send one message through a client or a node, or through the context of an actor."""
+    """Send one message to each type of receiver, through a client or a node, or through the context of an actor."""
     ledger = ledgers[-1]
     if not ledger.is_sending:
         return
+    if ledger.cell.receiver not in SAVERS:
+        await send_one(partial(send_to_receiver, system, ctx, is_backlog), is_backlog)
+        return
+
+    savers = ledger.savers[system.node_id]
+    names = [name for name in savers if ledger.is_stopping or not name.startswith("cold")]
+    await for_each(lambda name: send_one(savers[name], is_backlog), names)
+
+
+async def send_one(deliver: CallSaver, is_backlog: bool) -> None:
+    ledger = ledgers[-1]
     number = ledger.new_message()
-    is_tell = ledger.cell.how == "tell"
     if is_backlog:
         ledger.backlog.add(number)
-        is_tell = ledger.cell.receiver not in ("entity", "job")
 
+    try:
+        await deliver(number)
+    except CastyError:
+        ledger.failed.add(number)
+    except trio.Cancelled:
+        ledger.cancelled.add(number)
+        raise
+
+
+async def send_to_receiver(system: Any, ctx: Any, is_backlog: bool, number: int) -> None:
+    ledger = ledgers[-1]
+    is_tell = ledger.cell.receiver not in ("entity", "job") if is_backlog else ledger.cell.how == "tell"
     via = ctx or system
     methods: dict[str, Callable[[], Any]] = {
         "sharded": lambda: via.proxy(Room, IDS[number % len(IDS)]).add,
@@ -188,17 +355,33 @@ async def send(system: Any, ctx: Any = None, *, is_backlog: bool = False) -> Non
         "local": lambda: ledger.journals[system.node_id].add,
         "job": lambda: system.job(process_order).start,
     }
-    try:
-        method = methods[ledger.cell.receiver]()
-        if is_tell:
-            via.tell(method, number)
-        else:
-            await method(number)
-    except CastyError:
-        ledger.failed.add(number)
-    except trio.Cancelled:
-        ledger.cancelled.add(number)
-        raise
+    method = methods[ledger.cell.receiver]()
+    if is_tell:
+        via.tell(method, number)
+    else:
+        await method(number)
+
+
+async def say_farewell(send_once: Callable[[], Awaitable[None]]) -> None:
+    """Send from a clean-up or a hook: before, during and after the save of a receiver that stops with the sender."""
+    ledger = ledgers[-1]
+    is_slow = ledger.cell.sender == "slow-message-end" and ledger.is_sending  # it outlasts the wait for stop messages
+    for pause in 11 * is_slow, 0.3, 1.0:
+        await trio.sleep(pause)
+        await send_once()
+
+
+class Farewell:
+    """Takes the place of a `Row` in a behaviour that sends at its end."""
+
+    def __init__(self, node: ClusteredActorSystem, key: str) -> None:
+        self._node = node
+
+    async def add(self, number: int) -> None:
+        pass
+
+    async def save(self) -> None:
+        await say_farewell(partial(send, self._node))
 
 
 class Sender(Actor):
@@ -206,16 +389,11 @@ class Sender(Actor):
 
     @resource
     async def _farewell(self) -> AsyncIterator[None]:
-        ledger = ledgers[-1]
         try:
             yield
         finally:
-            if ledger.cell.sender.endswith("-end"):
-                ledger.unfinished["sender"] += 1
-                for pause in 0, 0.3, 1.0:  # before, during and after the save of a receiver that stops with it
-                    await trio.sleep(pause)
-                    await self._send()
-                ledger.unfinished["sender"] -= 1
+            if ledgers[-1].cell.sender.endswith("-end"):
+                await say_farewell(self._send)
 
     async def on_start(self) -> None:
         sender = ledgers[-1].cell.sender
@@ -266,7 +444,7 @@ class Bystander(Actor):
 # --- The cluster ------------------------------------------------------------------------------------------------------
 
 
-async def start_actors(node: ClusteredActorSystem, ledger: Ledger) -> None:
+async def start_receivers(node: ClusteredActorSystem, ledger: Ledger) -> None:
     cell = ledger.cell
     node.spawn(Behaviors.sharded(Bystander))
     if cell.receiver == "sharded":
@@ -275,13 +453,22 @@ async def start_actors(node: ClusteredActorSystem, ledger: Ledger) -> None:
         node.client_receptionist().register_service(node.spawn(Behaviors.singleton(Board)))
     elif cell.receiver == "local":
         ledger.journals[node.node_id] = await node.start(Journal)
+    elif cell.receiver in SAVERS:
+        ledger.savers[node.node_id] = (start_other_savers if cell.receiver == "other-saves" else start_sharded_savers)(node)
     else:
         node.serve(Account if cell.receiver == "entity" else process_order)
 
+
+async def start_senders(node: ClusteredActorSystem, ledger: Ledger) -> None:
+    cell = ledger.cell
     if cell.sender.startswith("local"):
         await node.start(Sender)
-    elif cell.sender in ("method", "sharded-end"):
+    elif cell.sender in ("method", "sharded-timer", "sharded-end"):
         node.spawn(Behaviors.sharded(Sender))
+    elif cell.sender in BEHAVIOR_SENDERS:
+        spawn_sharded(node, BEHAVIOR_SENDERS[cell.sender], "farewell", partial(Farewell, node))
+    elif cell.sender == "hook":
+        node.on_shutdown("leave", partial(say_farewell, partial(send, node)))
     elif cell.sender.startswith("singleton"):
         node.spawn(Behaviors.singleton(Sender))
     elif cell.sender != "client":
@@ -316,6 +503,7 @@ class Scenario:
             await trio.sleep(1.5)
             await self._queue_backlog(first, tasks)
 
+            self._ledger.is_stopping = True
             await for_each(self._stop, self._old if self._cell.stop == "all" else "a")
             if self._cell.stop in ("restart", "all"):
                 await trio.sleep(3)
@@ -334,7 +522,8 @@ class Scenario:
         async with ClusteredActorSystem("shop", name, 1, name, env=self._sim.env(name), store=self._store) as node:
             if name in self._new and self._cell.stop == "all":
                 await trio.sleep(3)  # it opens its database
-            await start_actors(node, self._ledger)
+            await start_receivers(node, self._ledger)
+            await start_senders(node, self._ledger)
             task_status.started(node)
             await self._sigterms[name].wait()
         del self._sigterms[name]
@@ -353,8 +542,10 @@ class Scenario:
     async def _start_sending(self, node: ClusteredActorSystem, client: ClusterClient, tasks: trio.Nursery) -> None:
         sender = self._cell.sender
         await for_each(lambda key: client.proxy(Bystander, key).visit(), IDS)
-        if sender == "sharded-end":
+        if sender in ("sharded-timer", "sharded-end"):
             await for_each(lambda key: client.proxy(Sender, key).serve(), IDS)
+        elif sender in BEHAVIOR_SENDERS:
+            await for_each(lambda key: node.ask(node.entity_ref("farewell", key), Add, 0), IDS)
 
         self._ledger.is_sending = True
         if sender in ("client", "method"):
