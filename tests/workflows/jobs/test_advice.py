@@ -100,6 +100,36 @@ async def test_plain_job_that_uses_an_unawaited_result_gets_the_advice(caplog: p
 
 
 @pytest.mark.usefixtures("autojump_clock")
+async def test_pause_names_each_interrupted_step(actor_failures: ActorFailures) -> None:
+    """F14."""
+
+    class Order(Workflow[None, None]):
+        async def run(self, _: None) -> None:
+            await self.ctx.gather(self.charge_card(), self.redeem_voucher())
+
+        @step(attempts=1)
+        async def charge_card(self) -> None:
+            await anyio.sleep(200)
+
+        @step(attempts=1)
+        async def redeem_voucher(self) -> None:
+            await anyio.sleep(200)
+
+    actor_failures.allow(WorkflowPausedError)
+    async with TestSystem() as old:
+        old.serve(Order)
+        await old.workflow(Order, "1").start()
+        await anyio.sleep(1)  # of virtual time
+
+    async with TestSystem(store=old.store) as new:
+        new.serve(Order)
+        await new.advance(60)
+        reason = (await new.workflow(Order, "1").info()).reason
+    assert "charge_card has attempts=1" in reason
+    assert "redeem_voucher has attempts=1" in reason
+
+
+@pytest.mark.usefixtures("autojump_clock")
 async def test_failed_step_does_not_hide_that_resume_repeats_an_interrupted_one(actor_failures: ActorFailures) -> None:
     is_paying = anyio.Event()
 

@@ -546,6 +546,12 @@ MUTANTS = [
         "actors/objects/test_overload.py::test_resource_cannot_take_the_place_of_the_next_step",
         ("MailboxChannel._admits_own_call", "self.owner.is_in_running_work()", "True"),
     ),
+    mutant(
+        "L22-terminated",
+        "a stop drops the waiting Terminated signals without a warning",
+        "actors/test_unhandled_terminations.py::test_signals_behind_a_running_handler_are_counted",
+        ("ActorDrain._stop", "self.lost.count_notices(cells)", "None"),
+    ),
 ]
 
 MUTANTS += also_simulated(MUTANTS, ["L25", "L27-block"], SIMULATED)

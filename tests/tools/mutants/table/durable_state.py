@@ -265,4 +265,23 @@ MUTANTS = [
         "stores/test_system_name.py::test_store_is_not_renamed_while_a_node_runs",
         ("_remove_crashed_nodes", "anyio.current_time() + CRASHED_AFTER", "anyio.current_time()"),
     ),
+    mutant(
+        "D11-start",
+        "a start replaces an outdated snapshot, so that a read breaks a rollback",
+        "durable/engine/test_snapshot_laws.py::test_release_that_only_reads_changes_no_state_of_another_release[sqlite]",
+        (
+            "StateRecovery.recover",
+            "return revision - stored.state_revision",
+            "if True: from casty_trio._durable.engine.durable_actor import Outcome; "
+            "outcome = Outcome(revision); "
+            "actor.state.advance(actor.state.add_snapshot(outcome, actor.state.value), outcome); "
+            "actor.queue(outcome); return revision - stored.state_revision",
+        ),
+    ),
+    mutant(
+        "D11-renewal",
+        "the next event leaves an outdated snapshot in place",
+        "durable/engine/test_snapshots.py::test_next_event_replaces_an_outdated_snapshot_although_none_is_due",
+        ("DurableState.on_outdated_snapshot", "self._needs_snapshot = True", "pass"),
+    ),
 ]

@@ -171,4 +171,34 @@ MUTANTS = [
         "workflows/releases/test_replays.py::test_changed_default_of_an_object_that_run_builds_does_not_pause_it",
         ("WorkflowCalls.command", "fingerprint(values)", "b''"),
     ),
+    mutant(
+        "W3-gone",
+        "a stranger can tell a node that it was removed",
+        "cluster/membership/test_unproved_peers.py::test_refusal_without_a_proof_ends_neither_a_node_nor_a_running_client[gone]",
+        ("Session._on_handshake_frame", "self.state is SessionState.AWAIT_WELCOME", "False"),
+    ),
+    mutant(
+        "W3-views",
+        "a node gives a stranger its proof for an exchange of views",
+        "cluster/membership/test_unproved_peers.py::test_node_sends_no_proof_for_an_exchange_of_views_to_another_node",
+        ("Dialer._exchange_views", "peer.refuse_other_node", "None"),
+    ),
+    mutant(
+        "W3-client",
+        "a client gives its proof to a stranger at the address of a member",
+        "cluster/membership/test_unproved_peers.py::test_client_sends_no_proof_to_another_node_than_the_dialled_member[False]",
+        ("ContactFinder._dial", "is_seed and not self._finds_members", "True"),
+    ),
+    mutant(
+        "W3-log",
+        "failed handshakes hide the other warnings of a node",
+        "cluster/remote/test_admission.py::test_failed_handshakes_do_not_use_up_the_limit_of_other_warnings",
+        ("AdmissionControl.__init__", "self._refusal_log = refusal_log", "self._refusal_log = throttled_log"),
+    ),
+    mutant(
+        "W10-same-bytes",
+        "a change that leaves the same bytes is dropped in silence",
+        "durable/entities/test_kept_states.py::test_change_that_leaves_the_same_bytes_is_refused_and_not_dropped",
+        ("StateCodec.encode_with_copy", "is_equal(value, copy)", "True"),
+    ),
 ]

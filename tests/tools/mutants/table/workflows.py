@@ -383,4 +383,10 @@ MUTANTS = [
         "workflows/worker/test_lost_contact.py::test_healthy_node_continues_the_queue_of_a_half_lost_node",
         ("LostContactGuard._interrupt_steps", "run.attempts.interrupt_running()", "0"),
     ),
+    mutant(
+        "F14-each",
+        "a pause names only one of the steps that resume() repeats",
+        "workflows/jobs/test_advice.py::test_pause_names_each_interrupted_step",
+        ("reason_of_paused_steps", '"; ".join(interruptions)', "next(iter(interruptions))"),
+    ),
 ]
