@@ -105,7 +105,7 @@ async def test_pause_names_each_interrupted_step(actor_failures: ActorFailures) 
 
     class Order(Workflow[None, None]):
         async def run(self, _: None) -> None:
-            await self.ctx.gather(self.charge_card(), self.redeem_voucher())
+            await self.ctx.gather(self.charge_card(), self.redeem_voucher(), self.redeem_voucher())
 
         @step(attempts=1)
         async def charge_card(self) -> None:
@@ -127,6 +127,7 @@ async def test_pause_names_each_interrupted_step(actor_failures: ActorFailures) 
         reason = (await new.workflow(Order, "1").info()).reason
     assert "charge_card has attempts=1" in reason
     assert "redeem_voucher has attempts=1" in reason
+    assert reason.count("runs it again (2 calls)") == 1
 
 
 @pytest.mark.usefixtures("autojump_clock")

@@ -94,7 +94,8 @@ async def measure(port: int, *, with_plain_jobs: bool) -> Result:
     async with ClusterClient([("127.0.0.1", port)], "bench") as client:
 
         async def run_job(function: Any) -> None:
-            check(await (await client.job(function).start(QUERIES)).result(), QUERIES)
+            starter: Any = client.job(function)
+            check(await (await starter.start(QUERIES)).result(), QUERIES)
 
         async def run_workflow() -> None:
             workflow = client.workflow(Steps, uuid.uuid4().hex)

@@ -190,6 +190,13 @@ MUTANTS = [
         ("ContactFinder._dial", "is_seed and not self._finds_members", "True"),
     ),
     mutant(
+        "W3-restart",
+        "a stranger passes a held dial on to the restarted node",
+        "cluster/membership/test_unproved_peers.py::"
+        "test_no_proof_is_sent_on_a_connection_that_a_stranger_has_held_until_the_restart",
+        ("Connector.dial_member", "offer.uid in known", "True"),
+    ),
+    mutant(
         "W3-log",
         "failed handshakes hide the other warnings of a node",
         "cluster/remote/test_admission.py::test_failed_handshakes_do_not_use_up_the_limit_of_other_warnings",

@@ -387,6 +387,6 @@ MUTANTS = [
         "F14-each",
         "a pause names only one of the steps that resume() repeats",
         "workflows/jobs/test_advice.py::test_pause_names_each_interrupted_step",
-        ("reason_of_paused_steps", '"; ".join(interruptions)', "next(iter(interruptions))"),
+        ("reason_of_paused_steps", '"; ".join(named)', 'next(named, "")'),
     ),
 ]
