@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import Actor, ActorRef, Behaviors, ClusterClient, ClusteredActorSystem, resource
+from casty_trio import Actor, ActorRef, Behaviors, ClusterClient, ClusteredActorSystem, reentrant, resource
 from casty_trio.errors import AskError
 from casty_trio.events import DeadLetter
 from casty_trio.testing import Simulation, simulate
@@ -29,6 +29,28 @@ class Room(Actor):
 
     async def visit(self, seconds: float = 0.0) -> None:
         await trio.sleep(seconds)
+
+    async def poll(self) -> None:
+        await trio.sleep(0.3)
+        self.ctx.tell(self.poll)
+
+    @reentrant
+    async def poll_concurrently(self) -> None:
+        await trio.sleep(0.3)
+        self.ctx.tell(self.poll_concurrently)
+
+    async def poll_by_timer(self) -> None:
+        await trio.sleep(0.3)
+        self.ctx.schedule("poll", 0, self.poll_by_timer)
+
+
+class SlowSaver(Actor):
+    @resource
+    async def _row(self) -> AsyncIterator[None]:
+        yield
+        await trio.sleep(15)
+
+    async def visit(self) -> None: ...
 
 
 def spawn(system: ClusteredActorSystem, kind: str) -> ActorRef[Any]:
@@ -96,6 +118,68 @@ def test_stop_of_the_only_host_warns_about_its_queued_tells(kind: str, caplog: p
     simulate(scenario, seed=1)
     [warning] = warnings_in(caplog)
     assert "'Room' drops messages" in warning
+
+
+@each_kind
+@pytest.mark.parametrize(("method", "count"), [("poll", 1), ("poll_concurrently", 1), ("poll_by_timer", 0)])
+def test_actor_that_tells_itself_is_warned_until_it_uses_a_timer(
+    kind: str, method: str, count: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def scenario(sim: Simulation) -> None:
+        async with node(sim, "a") as system:
+            spawn(system, kind)
+            await getattr(room(system, kind), method)()
+            await trio.sleep(1)
+
+    simulate(scenario, seed=1)
+    assert ["use a timer" in each and "hook" not in each for each in warnings_in(caplog)] == [True] * count
+
+
+def test_message_that_waits_for_a_stopping_singleton_does_not_blame_the_setup(caplog: pytest.LogCaptureFixture) -> None:
+    async def scenario(sim: Simulation) -> None:
+        async with node(sim, "a") as system, trio.open_nursery() as tasks:
+            system.spawn(Behaviors.singleton(SlowSaver))
+            await system.proxy(SlowSaver).visit()
+            tasks.start_soon(system.leave)
+            await trio.sleep(1)
+            system.tell(system.proxy(SlowSaver).visit)
+
+    simulate(scenario, seed=1)
+    assert "on this node, and no other node has taken it over" in caplog.text
+    assert "spawn" not in caplog.text
+
+
+def test_message_that_waits_while_all_hosts_stop_does_not_blame_the_setup(caplog: pytest.LogCaptureFixture) -> None:
+    async def scenario(sim: Simulation) -> None:
+        async with node(sim, "a") as first, node(sim, "b") as second, trio.open_nursery() as tasks:
+            for system in (first, second):
+                system.spawn(Behaviors.sharded(SlowSaver))
+            await first.wait_for(2)
+            savers = [first.proxy(SlowSaver, name) for name in "abcdef"]
+            for saver in savers:
+                await saver.visit()
+
+            tasks.start_soon(first.leave)
+            tasks.start_soon(second.leave)
+            await trio.sleep(1)
+            for saver in savers:
+                first.tell(saver.visit)
+
+    simulate(scenario, seed=1)
+    assert "on this node, and no other node has taken it over" in caplog.text
+    assert "spawn" not in caplog.text
+
+
+def test_only_node_does_not_announce_moves(caplog: pytest.LogCaptureFixture) -> None:
+    async def scenario(sim: Simulation) -> None:
+        async with node(sim, "a") as system, node(sim, "b"):
+            await system.wait_for(2)
+
+    caplog.set_level("INFO")
+    simulate(scenario, seed=1)
+    first, last = (each for each in caplog.messages if "leaving the cluster:" in each)
+    assert "move to other nodes" in first
+    assert "shards and singletons stop" in last
 
 
 def test_type_without_actors_warns_after_the_leave(caplog: pytest.LogCaptureFixture) -> None:

@@ -36,6 +36,9 @@ MAX_REMEMBERED: Final = 1_000
 Beyond this number, the node warns the late subscribers of every topic.
 """
 
+REGISTER_EARLY: Final = "When a node starts, call it before the first await"
+"""Clients connect to a restarted node as soon as its program awaits something, and send the messages that they have kept."""
+
 
 class RegisteredTopics:
     """The topics that one receptionist lets clients follow: names, and prefixes of names."""
@@ -263,7 +266,7 @@ def confirm_delivery(connection: PeerConnection, publication: int, count: int) -
 
 def _unregistered_error(topic: str) -> UnknownActorError:
     advice = "call register_topic on each node, with this name, or with a prefix of it and prefix=True"
-    return UnknownActorError(f"the contact has not registered the topic {topic!r}: {advice}")
+    return UnknownActorError(f"the contact has not registered the topic {topic!r}: {advice}. {REGISTER_EARLY}")
 
 
 def _refuse(connection: PeerConnection, number: int, error: Exception) -> None:

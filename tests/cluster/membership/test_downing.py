@@ -408,3 +408,18 @@ def test_peer_counts_as_member_before_subscribers_know_it() -> None:
     run(scenario)
     assert len(is_member) > 2
     assert all(is_member)
+
+
+@pytest.mark.parametrize("size", [2, 3])
+def test_only_the_survivor_of_two_nodes_advises_a_third_node_or_a_store(size: int) -> None:
+    async def scenario(sim: Simulation) -> None:
+        *killed, survivor = NODES[:size]
+        async with cluster(sim) as nodes:
+            await nodes.form(*killed, survivor)
+            for name in killed:
+                sim.host(name).crash()
+            error = await nodes.wait_ended(survivor)
+            assert isinstance(error, NodeDownedError)
+            assert ("run three nodes, or use a store" in str(error)) == (size == 2)
+
+    run(scenario)

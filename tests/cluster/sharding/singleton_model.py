@@ -34,7 +34,7 @@ class Node:
     @property
     def is_retired(self) -> bool:
         """Whether it has spawned the singleton, but must not run it any more."""
-        return self.state is not None and self.state._retired
+        return self.state is not None and self.state.is_retired
 
 
 class World:

@@ -517,7 +517,7 @@ async def test_ask_fails_with_the_reason_while_the_store_hangs(autojump_clock: M
         await anyio.sleep(10)
         store.open_gate = anyio.Event()
         for _ in range(2):
-            with pytest.raises(StoreUnavailableError, match="has not replied for"):
+            with pytest.raises(StoreUnavailableError, match=r"has not replied for .* may still be stored"):
                 await system.ask(ann, deposit(2), timeout=3)
         store.open_gate.set()
         assert await system.ask(ann, Balance) == 5

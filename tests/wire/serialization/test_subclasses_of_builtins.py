@@ -109,6 +109,15 @@ def test_container_with_hooks_keeps_its_class() -> None:
     assert store_in(Counter[str], Counter("aa"), hooks(Counter[str], dict, Counter)).total() == 2
 
 
+def test_container_that_the_annotation_names_gets_only_the_missing_advice() -> None:
+    annotation = defaultdict[str, int]
+    with pytest.raises(UnsupportedTypeError, match="to keep the class, pass converter="):
+        store_in(annotation, annotation(int), None)
+
+    converter = hooks(annotation, dict, lambda plain: annotation(int, plain))
+    assert store_in(annotation, annotation(int, a=1), converter)["missing"] == 0
+
+
 def test_container_that_its_owner_creates_again_is_accepted() -> None:
     @dataclass
     class Restored:

@@ -87,6 +87,14 @@ def test_incompatible_change_is_refused(value: object, target: type) -> None:
         transfer(value, target)
 
 
+def test_stored_field_with_a_changed_type_is_refused_with_the_remedy() -> None:
+    writer, reader = state_codec(), state_codec()
+    writer.declare(WIDER)
+    reader.declare(OLD)
+    with pytest.raises(DecodeError, match=r"item.*add an upcaster: see docs/how-to/change-stored-classes\.md"):
+        reader.decode(writer.encode(WIDER(3)))
+
+
 @pytest.mark.parametrize(
     ("sizes", "stored"),
     [
