@@ -116,7 +116,7 @@ groups:
             also keeps a broken connection.
 
       # At least three have failed, and more than have completed. A new node may work off a backlog before its first scrape,
-      # which is no increase. So a new series counts with its whole value.
+      # which is not an increase. So a new series counts with its whole value.
       - alert: CastyMostJobsFail
         expr: |
           sum by (job, namespace, type) (
@@ -220,7 +220,7 @@ groups:
             `casty-trio inspect TYPE/ID` shows the failure. The alert ends after a successful run, which
             `casty-trio schedules trigger NAME` can start.
 
-      - alert: CastySkippedRuns # after a downtime, a node skips runs before its first scrape, which is no increase
+      - alert: CastySkippedRuns # after a downtime, a node skips runs before its first scrape, which is not an increase
         expr: |
           sum by (job, namespace, type, reason) (
             increase(casty_skipped_runs_total[15m]) > 0

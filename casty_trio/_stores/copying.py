@@ -43,7 +43,7 @@ ACTIVITY: Final = frozenset({"casty_message", "casty_outbox", "casty_running"})
 DORMANT_RUN: Final = {
     "stage": "CASE stage WHEN 'ended' THEN stage ELSE 'sleeping' END",
     "owner": "0",
-    # A run that has started leaves its queue. Otherwise, it would keep its place and its key for ever.
+    # A run that has started leaves its queue. Otherwise, it would keep its place and its key forever.
     "queue": "CASE WHEN place IS NULL THEN queue ELSE '' END",
     "place": "CASE WHEN place IS NOT NULL THEN 1 END",
     "due": "NULL",

@@ -94,7 +94,7 @@ def _why_ignored(command: RunCommand, result: CommandResult) -> str:
         case "retry", "exists":
             return "its status is neither failed nor cancelled: retry it only after such an end"
         case "resume", "ended":
-            return "it has ended: retry() starts a failed or cancelled one anew"
+            return "it has ended: retry() starts a failed or cancelled one again"
         case _:
             return ""
 

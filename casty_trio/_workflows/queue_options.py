@@ -19,7 +19,7 @@ class Queue:
     of their starts.
 
     Parameters:
-        limit: the number of workflows that run at the same time; None or ``math.inf`` is no limit.
+        limit: the number of workflows that run at the same time; None or ``math.inf`` means no limit.
         limit_per_key: the same, for the workflows with one ``key=``. With it, each start needs a key.
         name: classes share a queue by its name. By default, the name of the workflow type.
 

@@ -97,7 +97,7 @@ class AnswerWaiter(ExternalEventWaiter):
 
 
 def _mistake_in(payload: object, pending: DeferredToolRequests) -> str:
-    """Return an error message if ``payload`` is no ``DeferredToolResults`` for exactly the tool calls in ``pending``.
+    """Return an error message if ``payload`` is not a ``DeferredToolResults`` for exactly the tool calls in ``pending``.
 
     Returns an empty string if it is valid.
     """

@@ -103,7 +103,7 @@ def prune_calls(session: object, /, *, older_than: timedelta) -> Coroutine[Any, 
             repeats its changes. So choose more than the longest time for which a workflow may be paused.
 
     Raises:
-        SettingsError: the session is synchronous, or ``older_than`` is no positive `timedelta`.
+        SettingsError: the session is synchronous, or ``older_than`` is not a positive `timedelta`.
 
     Examples:
         >>> async with sessions.begin() as session:

@@ -43,7 +43,7 @@ class Listener:
         return self._is_in_process if self.socket is None else not self.socket.is_open()
 
     async def wait_closed(self) -> None:
-        """Wait until the server accepts no more connections. On Windows, this waits for ever."""
+        """Wait until the server accepts no more connections. On Windows, this waits forever."""
         if not self._is_in_process:
             await anyio.sleep_forever()
         await anyio.sleep(POLL_INTERVAL)  # even on a server that stops, a response starts and has its first messages

@@ -117,7 +117,7 @@ def event_stream(
         heartbeat: seconds between two comments, which keep proxies from closing an idle connection.
 
     Raises:
-        HTTPException: with status 400, if ``Last-Event-ID`` is no id of this stream.
+        HTTPException: with status 400, if ``Last-Event-ID`` is not an id of this stream.
         SettingsError: an argument is not allowed.
 
     Examples:

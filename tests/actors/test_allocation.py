@@ -73,7 +73,7 @@ def test_least_shards_balances_with_the_fewest_moves(shards: int, count: int) ->
 
 
 def test_least_shards_becomes_stable_with_an_uneven_division() -> None:
-    """S4: 64 shards on 3 nodes would move for ever if the numbers of shards were not allowed to differ by one."""
+    """S4: 64 shards on 3 nodes would move forever if the numbers of shards were not allowed to differ by one."""
     assignments, _ = rebalance_until_stable(LeastShards(), allocate(LeastShards(), 64, 2), 3)
     assert sorted(len(host.shards) for host in hosts_of(assignments, 3)) == [21, 21, 22]
 

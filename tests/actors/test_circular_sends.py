@@ -47,7 +47,7 @@ class Crawl:
             self.pages.append(page)
             return None
 
-        with anyio.fail_after(1_000):  # a deadline around the system is no timeout of a send
+        with anyio.fail_after(1_000):  # a deadline around the system is not a timeout of a send
             async with ActorSystem() as system:
                 self.fetcher = system.spawn(fetcher, "fetcher", mailbox=Mailbox(3))
                 self.crawler = system.spawn(Behaviors.receive(crawl), "crawler", mailbox=Mailbox(3))

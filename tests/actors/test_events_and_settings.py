@@ -200,7 +200,7 @@ async def test_high_water_event_is_published_while_a_full_mailbox_drops_messages
         events = collect_events(system, MailboxHighWater)
         ref = system.spawn(hung(), mailbox=Mailbox(100, overflow))
         ref.tell(1)
-        await wait_all_tasks_blocked()  # the actor handles this message for ever
+        await wait_all_tasks_blocked()  # the actor handles this message forever
         for _ in range(200):
             ref.tell(1)
         await wait_all_tasks_blocked()

@@ -109,7 +109,7 @@ async def test_hooks_run_for_any_order_of_lifecycle_and_supervision(lifecycle_ou
 
 @pytest.mark.parametrize("end", ["stop", "failure"])
 async def test_name_of_a_stopped_actor_can_be_used_again(end: str) -> None:
-    """L9: known fault: the name stayed in use for ever."""
+    """L9: known fault: the name stayed in use forever."""
     async with checked_system() as system:
         for _ in range(3):
             ref = system.spawn(counter(), "worker")

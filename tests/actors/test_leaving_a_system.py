@@ -126,7 +126,7 @@ async def test_cancelled_parent_turns_queued_messages_into_dead_letters(autojump
 
 
 async def test_children_of_an_actor_that_ends_get_the_default_grace(autojump_clock: MockClock) -> None:
-    """L3: a parent that failed or stopped itself does not wait for ever for a child that hangs."""
+    """L3: a parent that failed or stopped itself does not wait forever for a child that hangs."""
 
     def parent(finish: Callable[[], Any]) -> Behavior[Any]:
         def receive(ctx: Ctx, message: Any) -> Any:

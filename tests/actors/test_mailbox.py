@@ -274,7 +274,7 @@ async def test_capacity_holds_for_senders_that_send_again_immediately() -> None:
 
 @pytest.mark.parametrize("nested", [False, True])
 async def test_actor_does_not_wait_for_room_in_its_own_mailbox(nested: bool) -> None:
-    """L1: it would wait for ever, also in a nursery of its handler."""
+    """L1: it would wait forever, also in a nursery of its handler."""
     raised = anyio.Event()
 
     async def send_to_itself(ctx: Ctx) -> None:

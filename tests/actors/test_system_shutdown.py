@@ -241,11 +241,11 @@ async def test_steps_of_the_system_have_the_deadline_of_their_phase(
     async with ActorSystem(settings=Settings(shutdown=ShutdownSettings(before_leave=2.5))) as system:
         events = collect_events(system, ShutdownHookFailed)
         await wait_all_tasks_blocked()
-        runtime_of(system).shutdown.add_limited_step("before-leave", "waiting for ever", anyio.sleep_forever)
+        runtime_of(system).shutdown.add_limited_step("before-leave", "waiting forever", anyio.sleep_forever)
         system.on_shutdown("drain", partial(anyio.sleep, 1))
     failures = [(event.hook, str(event.failure)) for event in events]
-    assert failures == [("waiting for ever", "it took more than 2.5 s")]
-    assert "shutdown: waiting for ever failed in the phase 'before-leave'" in caplog.text
+    assert failures == [("waiting forever", "it took more than 2.5 s")]
+    assert "shutdown: waiting forever failed in the phase 'before-leave'" in caplog.text
     assert anyio.current_time() == 3.5
 
 

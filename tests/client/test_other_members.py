@@ -18,7 +18,7 @@ def few_contact_points(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def reconnect_to_another_member(index: int) -> set[str]:
-    """Cut a client off from all nodes but one that is no contact point. Return the hosts of its lost contact points."""
+    """Cut a client off from all nodes but one that is not a contact point. Return the hosts of its lost contact points."""
 
     async def scenario(sim: Simulation) -> set[str]:
         async def serve(_env: object, host: str) -> None:

@@ -13,7 +13,7 @@ tests:
         expr: count by (alertname, system) (ALERTS{alertstate="firing"})
         exp_samples: [{ labels: '{alertname="CastySplitCluster", system="shop"}', value: 1 }]
 
-  - name: a node that has not joined, another system and another namespace are no split cluster
+  - name: a node that has not joined, another system and another namespace are not a split cluster
     interval: 15s
     input_series:
       - { series: 'casty_node_info{job="a", instance="1", system="shop", cluster_id="aa"}', values: 1x20 }
@@ -23,7 +23,7 @@ tests:
     promql_expr_test:
       - { eval_time: 2m, expr: ALERTS, exp_samples: [] }
 
-  - name: a target that is no node does not count as a lost node
+  - name: a target that is not a node does not count as a lost node
     interval: 15s
     input_series:
       - { series: 'casty_node_info{job="a", instance="1", node="n1", cluster_id="aa"}', values: 1 stale }

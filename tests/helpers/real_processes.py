@@ -13,7 +13,7 @@ async def until(condition: Callable[[], object]) -> None:
 
 
 def is_running(process: int) -> bool:
-    """Whether a process exists, and is no zombie. It needs Linux."""
+    """Whether a process exists, and is not a zombie. It needs Linux."""
     try:
         return Path(f"/proc/{process}/stat").read_text().rpartition(") ")[2][0] not in "ZX"
     except OSError:

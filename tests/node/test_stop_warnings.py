@@ -135,14 +135,15 @@ def test_actor_that_tells_itself_is_warned_until_it_uses_a_timer(
     assert ["use a timer" in each and "hook" not in each for each in warnings_in(caplog)] == [True] * count
 
 
-def test_message_that_waits_for_a_stopping_singleton_does_not_blame_the_setup(caplog: pytest.LogCaptureFixture) -> None:
+def test_message_that_waits_for_a_stopped_singleton_does_not_blame_the_setup(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(sim: Simulation) -> None:
         async with node(sim, "a") as system, trio.open_nursery() as tasks:
+            spawn(system, "singleton")
             system.spawn(Behaviors.singleton(SlowSaver))
             await system.proxy(SlowSaver).visit()
             tasks.start_soon(system.leave)
             await trio.sleep(1)
-            system.tell(system.proxy(SlowSaver).visit)
+            system.tell(room(system, "singleton").visit)
 
     simulate(scenario, seed=1)
     assert "on this node, and no other node has taken it over" in caplog.text

@@ -179,7 +179,7 @@ class History:
 
     Attributes:
         runs: the methods that are running.
-        disturbed_at: the time of the first fault. A leave is no fault if all other nodes are up.
+        disturbed_at: the time of the first fault. A leave is not a fault if all other nodes are up.
         recovered_at: the time at which the cluster was seen to have recovered from all faults.
         losses: the time and the kind of each loss that a node has noticed.
     """

@@ -38,7 +38,7 @@ class Visits(Entity[int]):
 
 
 class Managed:
-    """A new database. Its owner is no superuser, has the usual search path, and needs a password."""
+    """A new database. Its owner is not a superuser, has the usual search path, and needs a password."""
 
     def __init__(self) -> None:
         self.admin = new_database()

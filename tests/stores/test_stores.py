@@ -508,7 +508,7 @@ async def test_postgres_takes_commits_while_all_tables_are_published() -> None:
 
 @long_on_asyncio
 async def test_postgres_deletes_many_old_replies_in_several_statements() -> None:
-    """One statement for millions of replies would exceed its time limit, and be repeated for ever."""
+    """One statement for millions of replies would exceed its time limit, and be repeated forever."""
     async with postgres_store() as (store, connection):
         connection.execute("INSERT INTO casty_reply SELECT number::text, '', 0 FROM generate_series(1, 25000) number")
         execute, deleted = store._execute, list[int]()

@@ -26,7 +26,7 @@ class Blocking(Workflow[str, None]):
                 subprocess.run(["true"], check=True)  # noqa: ASYNC221 - the mistake
             elif what == "a thread":
                 threading.Thread(target=print).start()
-        while what == "for ever":
+        while what == "forever":
             pass
 
 
@@ -121,7 +121,7 @@ async def test_loop_without_await_pauses_only_its_workflow(
     monkeypatch.setattr(workflow_blocking_detection, "MAX_BLOCKING_TIME", 0.5)
     async with ClusteredActorSystem("shop", store=tmp_path / "shop.db") as system:
         system.serve(Blocking)
-        await system.workflow(Blocking, "1").start("for ever")
+        await system.workflow(Blocking, "1").start("forever")
         await system.workflow(Blocking, "2").start("nothing")
         await system.workflow(Blocking, "2").result()
         assert "run has blocked its node" in (await system.workflow(Blocking, "1").info()).reason

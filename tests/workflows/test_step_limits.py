@@ -49,7 +49,7 @@ async def run_other(system: TestSystem, workflow_id: str = "a") -> None:
 @on_virtual_time
 @pytest.mark.parametrize(("limit_per_node", "label", "limit"), [(2, "limit_per_node", 2), (None, "max_steps", 3)])
 async def test_so_many_attempts_run_and_the_others_wait_in_order(limit_per_node: int | None, label: str, limit: int) -> None:
-    """J5: the wait is no part of the timeout."""
+    """J5: the wait is not part of the timeout."""
     service = Service({"limit_per_node": limit_per_node, "timeout": 1.5, "attempts": 1}, work=take_a_second)
     async with node(service) as system:
         ids = [str(number) for number in range(12)]

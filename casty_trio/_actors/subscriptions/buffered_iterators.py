@@ -56,7 +56,7 @@ class BufferIterator(AsyncIterator[T]):
 class BufferedEvents(BufferIterator[Any]):
     """Iterates over events. If the buffer is full, new events are replaced by one `Lagged` with their number."""
 
-    _events = 0  # the waiting items that are no `Lagged`
+    _events = 0  # the waiting items that are not `Lagged`
 
     def put(self, event: Event) -> None:
         """Add an event, or count it as lost if the buffer is full."""

@@ -107,7 +107,7 @@ class ActorRestarted(Event, frozen=True):
 
 
 class UnhandledMessage(Event, frozen=True):
-    """A handler has returned `Behaviors.unhandled()` for a message that is no `Event`.
+    """A handler has returned `Behaviors.unhandled()` for a message that is not an `Event`.
 
     Attributes:
         message: the message.
@@ -157,7 +157,7 @@ class LoopBlocked(Event, frozen=True):
 
     Attributes:
         seconds: minimum duration, in seconds.
-        path: path of the actor that ran; empty if it was no actor, or several in a row.
+        path: path of the actor that ran; empty if it was not an actor, or several in a row.
         where: file, line and function that were running.
     """
 
@@ -586,7 +586,7 @@ class EventStream(ABC):
             event_type: class of the events, or a tuple of several classes.
 
         Raises:
-            SettingsError: ``ref`` is no ref, or ``event_type`` is no class of events of this stream.
+            SettingsError: ``ref`` is not a ref, or ``event_type`` is not a class of events of this stream.
             SystemClosedError: the system or client has stopped.
         """
 
@@ -595,7 +595,7 @@ class EventStream(ABC):
         """End the subscriptions of an actor to one or several classes of events, or all its subscriptions.
 
         Raises:
-            SettingsError: ``event_type`` is no class of events of this stream.
+            SettingsError: ``event_type`` is not a class of events of this stream.
         """
 
 

@@ -36,7 +36,7 @@ def add_workflow_commands(add_command: Callable[..., argparse.ArgumentParser]) -
     listing.add_argument("--limit", type=int, default=100, metavar="COUNT", help="at most so many (default: %(default)s)")
     listing.add_argument("--before", type=int, default=0, metavar="NUMBER", help="continue a list that has printed this")
     _add_filters(listing)
-    retry = add_command("retry", partial(act, "retry"), "start a failed or cancelled workflow anew, or all that match")
+    retry = add_command("retry", partial(act, "retry"), "start a failed or cancelled workflow again, or all that match")
     resume = add_command("resume", partial(act, "resume"), "continue a paused workflow, or all that match")
     cancel = add_command("cancel", partial(act, "cancel"), "cancel a workflow, or all that match")
     for parser in (retry, resume, cancel):

@@ -387,7 +387,7 @@ class FailureDetector:
     def _on_probe(self, now: float, requester: int, probe: Probe) -> list[DetectorEffect]:
         """Handle another node's request to ping a member for it, and return that ping.
 
-        If the target is no member or refuses connections, return a negative reply instead.
+        If the target is not a member or refuses connections, return a negative reply instead.
         """
         target = probe.target
         number = probe.number

@@ -47,12 +47,12 @@ class MemberConnections:
         self._managed: tuple[Address, ...] = ()  # the peers that are wanted or members
 
     def peer_of(self, uid: int) -> Peer | None:
-        """The peer that sends to another member; None for this node, and for a uid that is no member."""
+        """The peer that sends to another member; None for this node, and for a uid that is not a member."""
         member = self.by_uid.get(uid)
         return self._peers.at(*member.address) if member is not None and uid != self._runtime.uid else None
 
     def ref_at(self, uid: int, path: str) -> WatchableRef[Any] | None:
-        """Return a ref to the actor at ``path`` on the member ``uid``, in any incarnation; None if that is no member."""
+        """Return a ref to the actor at ``path`` on the member ``uid``, in any incarnation; None if that is not a member."""
         member = self.by_uid.get(uid)
         if member is None:
             return None
@@ -157,7 +157,7 @@ class MemberConnections:
                 self._peers.at(*member.address).process_removed(member.uid, "it is no longer a member")
 
     def quarantine_removed(self, old: ClusterState) -> None:
-        """Refuse all further communication with the nodes that were members in ``old``, and are no members now."""
+        """Refuse all further communication with the nodes that were members in ``old``, and are no longer members."""
         for member in old.members:
             if member.uid not in self.by_uid:
                 left = member.status in (MemberStatus.LEAVING, MemberStatus.EXITING)

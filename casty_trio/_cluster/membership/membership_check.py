@@ -32,7 +32,7 @@ MIN_REPLY_VALIDITY: Final = 3.0
 MAX_DURATION_FACTOR: Final = 2.0
 """The time limit of a `MembershipCheck`, as a multiple of the time that it takes to suspect a member and to down it.
 
-The limit keeps this node from staying suspended for ever.
+The limit keeps this node from staying suspended forever.
 """
 
 

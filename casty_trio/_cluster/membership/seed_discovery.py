@@ -90,7 +90,7 @@ class SeedDiscovery:
         """Sleep until the next look-up of seeds, for at least ``minimum`` seconds. Larger clusters wait longer.
 
         After ``minimum``, two events end the wait early: this node loses its membership, or it connects to a seed that is
-        no member.
+        not a member.
         """
         members = len(self._cluster.members)
         interval = min(LOOKUP_INTERVAL * members, MAX_LOOKUP_INTERVAL)

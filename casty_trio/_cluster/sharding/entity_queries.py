@@ -152,7 +152,7 @@ class ShardQueries:
         slot.fail(error if isinstance(error, RequestRefusedError) else ActorFailedError(describe_error(error)))
 
     async def end_moved(self, wait_changed: Callable[[], Awaitable[None]]) -> None:
-        """Fail the queries of shards that leave this node, so that their senders ask the next owner. Runs for ever."""
+        """Fail the queries of shards that leave this node, so that their senders ask the next owner. Runs forever."""
         while True:
             await wait_changed()
             for (shards, shard), queries in list(self._open.items()):

@@ -23,7 +23,7 @@ def inherit_options(cls: type, keywords: Mapping[str, object], known: Mapping[ty
         defaults: the options if no base class has any.
 
     Raises:
-        SettingsError: a keyword is no option.
+        SettingsError: a keyword is not an option.
     """
     fields = defaults.__struct_fields__
     for keyword in keywords.keys() - fields:

@@ -196,7 +196,7 @@ class Quorums:
         """
 
         def reached() -> bool:
-            return bool(self._cluster.members) and count() >= self._needed(level)  # a node in no cluster is no majority
+            return bool(self._cluster.members) and count() >= self._needed(level)  # a node in no cluster is not a majority
 
         await checkpoint()
         with anyio.move_on_after(max(0.0, deadline - self._now())):

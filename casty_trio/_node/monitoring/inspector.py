@@ -202,7 +202,7 @@ class Inspector:
         return await self._ask(requests.GetWorkflows(query_of(type, filters), before, limit), Workflows)
 
     async def retry_workflow(self, type: str, id: str) -> None:  # noqa: A002 - as in the records
-        """Start a failed or cancelled workflow anew, as `WorkflowHandle.retry` does. Any other one is refused."""
+        """Start a failed or cancelled workflow again, as `WorkflowHandle.retry` does. Any other one is refused."""
         _check_entity(type, id)
         await self._send(requests.ControlWorkflow("retry", type, id, Order()))
 

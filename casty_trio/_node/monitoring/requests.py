@@ -123,7 +123,7 @@ class GetSchedules(_Request, frozen=True):
 class ControlQueue(_Request, frozen=True):
     """Asks to pause or resume the queue ``name``, or to set or reset its limits.
 
-    An unset limit stays, and None is no limit.
+    An unset limit stays, and None means no limit.
     """
 
     name: str

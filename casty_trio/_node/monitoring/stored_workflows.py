@@ -234,7 +234,7 @@ def _summary(row: RunRow, now: float, workers: Sequence[WorkerRow]) -> WorkflowR
         row.id,
         row.status,
         row.started,
-        row.changed if row.status in ENDED_STATUSES else state.changed or row.changed,  # a release is no progress
+        row.changed if row.status in ENDED_STATUSES else state.changed or row.changed,  # a release is not progress
         shortened(reason, MAX_CHARACTERS),
         waits_for=tuple(shortened(name) for name in info.waits_for[:3]),
         is_cancelling=info.is_cancelling,

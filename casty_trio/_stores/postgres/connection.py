@@ -112,7 +112,7 @@ class PostgresConnection:
         return self._send(qualify(script, self.schema if arguments is None else self.schema.replace("%", "%%")), arguments)
 
     def _send(self, script: str, arguments: Any = None) -> list[tuple[Any, ...]]:
-        # The pipelines of psycopg are no alternative, because they send the commit in a later message.
+        # The pipelines of psycopg are not an alternative, because they send the commit in a later message.
         cursor = psycopg.ClientCursor(self.driver)  # other cursors cannot send several statements with arguments
         cursor.execute((self._preamble + script).encode(), arguments)
         while cursor.nextset():

@@ -26,7 +26,7 @@ def stored_command(command: RunCommand) -> StoredMessage:
 
 
 def decode_command(encoded: bytes) -> RunCommand | None:
-    """Return the command in a row; None if its bytes are no command."""
+    """Return the command in a row; None if its bytes are not a command."""
     try:
         return msgspec.msgpack.decode(encoded, type=tuple[str, int, RunCommand])[2]
     except MALFORMED:

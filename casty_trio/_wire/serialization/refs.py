@@ -146,7 +146,7 @@ RefReader: TypeAlias = Callable[[int, memoryview], ActorRef[Any]]
 
 TIMESTAMP: Final = -1
 ZONED_TIME: Final = 16
-"""Extension code of a time with a zone; see `zoned_times`. Like a timestamp, it is no ref."""
+"""Extension code of a time with a zone; see `zoned_times`. Like a timestamp, it is not a ref."""
 
 CLASS_NOTES: Final = 17
 """Marks a stored value that has `ClassNotes`."""

@@ -32,7 +32,7 @@ class CrossingDials:
     def __init__(self) -> None:
         self._last_accepted = (0, 0)  # uid and number of the latest accepted dial of the other node
         self._confirmed = 0  # the uid of the process from which the own dial waits for READY
-        self._accepting = 0  # accepted dials that are no connection yet
+        self._accepting = 0  # accepted dials that are not connections yet
 
     def dial(self, number: int) -> Dial:
         """Return the handshake fields for this node's connection attempt ``number``.

@@ -71,7 +71,7 @@ class Queues:
 
         Parameters:
             queue: the queue.
-            limit: see `Queue`. None is no limit. If it is left out, it stays as it is.
+            limit: see `Queue`. None means no limit. If it is left out, it stays as it is.
             limit_per_key: the same, for each key.
 
         Raises:

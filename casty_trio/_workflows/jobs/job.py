@@ -118,7 +118,7 @@ def job(function: Callable[..., Any] | None = None, /, **options: Unpack[JobKeyw
     default. Without an annotation, a parameter or the result takes the types of JSON.
 
     A failure is retried, by default for about a day. After the last attempt, the job has failed, and ``retry()`` starts it
-    anew. A crash repeats the attempt, but a job with ``attempts=1`` fails instead.
+    again. A crash repeats the attempt, but a job with ``attempts=1`` fails instead.
 
     Parameters:
         function: the function, if the decorator has no parentheses.

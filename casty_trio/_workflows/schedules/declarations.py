@@ -29,7 +29,7 @@ The delay lets the only node of a new release restart without the old nodes roll
 """
 
 JOIN_TIME: Final = 60.0
-"""Seconds for which the ``schedule=`` of a node that is no known member is kept. Gossip about its join may come later."""
+"""Seconds for which the ``schedule=`` of a node that is not a known member is kept. Gossip about its join may come later."""
 
 MAX_EARLIER: Final = 20
 

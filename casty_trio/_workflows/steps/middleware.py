@@ -133,7 +133,7 @@ def carried_values() -> dict[str, str]:
     """Return the values that a start has to store. Exceptions of ``carry`` propagate, so that nothing starts without them.
 
     Raises:
-        InvalidCallError: they are no strings, or too large.
+        InvalidCallError: they are not strings, or too large.
     """
     given = _carried_by_caller.get()
     if isinstance(given, Exception):

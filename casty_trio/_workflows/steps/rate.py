@@ -12,7 +12,7 @@ from casty_trio._base.validation import check_count, check_seconds, check_text
 class Rate:
     """At most ``count`` attempts of steps start in any ``per`` seconds, in the whole cluster.
 
-    Steps wait in the order in which ``run`` has called them. The wait is no failure, and is not a part of their timeout.
+    Steps wait in the order in which ``run`` has called them. The wait is not a failure, and is not a part of their timeout.
     If ``per`` is less than ten seconds, the attempts are spread over that time.
 
     Parameters:

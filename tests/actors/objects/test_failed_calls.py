@@ -91,7 +91,7 @@ async def test_method_that_fails_outside_a_call_stops_the_actor(source: str) -> 
 
 @pytest.mark.parametrize("is_reentrant", [False, True])
 async def test_failed_subscriber_of_failures_does_not_get_its_own_failure(is_reentrant: bool) -> None:
-    """Otherwise, it would fail for ever."""
+    """Otherwise, it would fail forever."""
 
     class Pager(Counter):
         async def on_start(self) -> None:

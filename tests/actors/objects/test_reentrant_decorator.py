@@ -33,7 +33,7 @@ def wrapped(function: Callable[..., Any]) -> Any:
 
 
 def proxied(function: Callable[..., Any]) -> Any:
-    """A decorator of wrapt. Its result is no function, but passes for the one that it wraps."""
+    """A decorator of wrapt. Its result is not a function, but passes for the one that it wraps."""
 
     def call(inner: Callable[..., Any], instance: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         return inner(*args, **kwargs)

@@ -312,7 +312,7 @@ async def _return_string(name: str) -> bool:
     ],
 )
 def test_node_that_ends_without_the_lease_says_why_it_did_not_get_it(acquire: object, reason: str) -> None:
-    """C6: a result that is no bool does not count as the lease."""
+    """C6: a result that is not a bool does not count as the lease."""
 
     async def scenario(sim: Simulation) -> None:
         async with cluster(sim, "n1", "n2", downing=KeepLease(acquire)) as nodes:  # type: ignore[arg-type]

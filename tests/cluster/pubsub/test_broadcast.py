@@ -288,7 +288,7 @@ def test_ask_error_names_a_restarted_member_once() -> None:
             nodes.start("n3")
             with pytest.raises(BroadcastAskError) as caught:
                 await nodes.systems["n1"].ask(broadcast_ref(nodes, "n1"), Count)
-            assert str(caught.value) == "2 of 3 members have replied to /news: n3: it has started anew"
+            assert str(caught.value) == "2 of 3 members have replied to /news: n3: it has started again"
 
     run(scenario)
 

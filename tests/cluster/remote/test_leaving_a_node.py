@@ -106,10 +106,10 @@ def test_closed_connection_delivers_the_queued_messages_and_the_reason() -> None
             await until(lambda: notes)
             for number in range(1, 6):
                 ref.tell(Note(number))
-            node_of(one).peers.disconnect("node-1 starts anew")
+            node_of(one).peers.disconnect("node-1 starts again")
             await until(lambda: lost_links)
             assert [note.number for note in notes] == list(range(6))
-            assert lost_links[0].reason == "goodbye: node-1 starts anew"
+            assert lost_links[0].reason == "goodbye: node-1 starts again"
 
     simulate(scenario, 1)
 
@@ -127,7 +127,7 @@ def test_messages_that_a_closed_connection_could_not_send_arrive_on_the_next() -
             await trio.sleep(0.1)
             for number in range(2, 5):
                 ref.tell(Note(number))
-            node_of(one).peers.disconnect("node-1 starts anew")
+            node_of(one).peers.disconnect("node-1 starts again")
             await trio.sleep(5)
             sim.network.set_conditions(Conditions())
             await until(lambda: len(notes) >= 4)

@@ -82,7 +82,7 @@ def test_ask_to_a_restarted_node_fails_immediately(knew_previous_start: bool, co
             if connected:
                 assert await other.ask(other.resolve(uri(1, "/one")), request(GetAll)) == ()
             started = trio.current_time()
-            with pytest.raises(AskError, match=r"another start|started anew"):
+            with pytest.raises(AskError, match=r"another start|started again"):
                 await other.ask(previous, request(GetAll), timeout=60)
             assert trio.current_time() - started < 1
             assert_no_open_asks(other)

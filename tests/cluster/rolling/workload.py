@@ -86,7 +86,7 @@ def spawn_late_services(system: ClusteredActorSystem, finish: Callable[[Work], N
     def by_timer(ctx: ActorContext[Work | Step], message: Work | Step) -> None:
         if isinstance(message, Step):
             finish(message.work)
-        elif message.reply_to is None:  # a timer is no open work by itself, only the ask that waits for it
+        elif message.reply_to is None:  # a timer is not open work by itself, only the ask that waits for it
             finish(message)
         else:
             ctx.timers.once(message.label, LATE_SECONDS, Step(message, 0))

@@ -265,7 +265,7 @@ class NeverSettle(LeastShards):
 
 
 def test_wait_for_returns_soon_if_the_strategy_never_settles() -> None:
-    """C7: the strategy of a program may want moves for ever."""
+    """C7: the strategy of a program may want moves forever."""
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.form(*NAMES, on_start=partial(StartLog().spawn, allocation=NeverSettle()))

@@ -522,7 +522,7 @@ def test_cancelled_ask_does_not_delay_passivation() -> None:
 
 @pytest.mark.parametrize(("started_by", "passivated_after"), [("setup", 2), ("message", 14)])
 def test_endless_task_does_not_prevent_passivation(started_by: str, passivated_after: float) -> None:
-    """S7: a task started by a message gets `stop_timeout` seconds. A task started with the entity is no open work."""
+    """S7: a task started by a message gets `stop_timeout` seconds. A task started with the entity is not open work."""
 
     def listener(entity_id: str) -> Behavior[str]:
         def set_up(ctx: Ctx) -> Behavior[str]:
@@ -681,7 +681,7 @@ def test_rebalance_fails_no_ask_although_entities_always_have_open_asks() -> Non
 
 
 def test_task_started_with_the_entity_delays_no_move() -> None:
-    """S2: a loop that runs as long as its entity is no open work."""
+    """S2: a loop that runs as long as its entity is not open work."""
 
     def loops(entity_id: str) -> Behavior[ActorRef[str]]:
         def set_up(ctx: Ctx) -> Behavior[ActorRef[str]]:

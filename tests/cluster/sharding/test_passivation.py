@@ -878,7 +878,7 @@ def test_each_message_is_handled_once_in_order(
 
 @pytest.mark.parametrize("passivates", [True, False])
 def test_entity_that_fails_at_its_start_is_not_restarted_for_the_same_messages(*, passivates: bool) -> None:
-    """Otherwise an entity that passivates and fails during its setup would restart for ever."""
+    """Otherwise an entity that passivates and fails during its setup would restart forever."""
 
     async def scenario(sim: Simulation) -> None:
         started = list[str]()

@@ -146,7 +146,7 @@ def test_claim_is_repeated_until_it_gets_a_reply() -> None:
     assert machine.tick(0.5) == []
     assert machine.tick(1.0) == [SendToMember(1, ClaimSingleton(NAME, 1))]
     assert machine.receive(1.5, 1, SingletonReleased(NAME, 7)) == [], "the reply is for another claim"
-    assert machine.receive(1.5, 2, SingletonReleased(NAME, 1)) == [], "node 2 is no member"
+    assert machine.receive(1.5, 2, SingletonReleased(NAME, 1)) == [], "node 2 is not a member"
     assert machine.receive(1.5, 1, SingletonReleased(NAME, 1, 6)) == []
     assert machine.phase is SingletonPhase.STARTING
     assert machine.started(2.0) == [SendToMember(1, SingletonHosted(NAME, 7))]
@@ -356,7 +356,7 @@ def test_node_without_the_singleton_agrees_to_each_claim() -> None:
     ):
         assert reply_without_singleton(1, members(1, 2), 2, message) == [SendToMember(2, reply)]
     assert reply_without_singleton(1, members(1, 2), 2, FindSingletonHost(NAME)) == []
-    assert reply_without_singleton(1, members(1, 2), 3, ClaimSingleton(NAME, 7)) == [], "node 3 is no member"
+    assert reply_without_singleton(1, members(1, 2), 3, ClaimSingleton(NAME, 7)) == [], "node 3 is not a member"
 
 
 def test_older_member_goes_first() -> None:

@@ -186,7 +186,7 @@ def test_node_without_a_store_is_not_admitted(caplog: pytest.LogCaptureFixture) 
 
 @pytest.mark.parametrize("secret", [None, bytes(range(32))], ids=["same secret", "another secret"])
 def test_node_whose_seed_has_another_store_founds_no_cluster(secret: bytes | None, caplog: pytest.LogCaptureFixture) -> None:
-    """C11: its entities would start anew."""
+    """C11: its entities would start empty."""
 
     async def scenario(sim: Simulation, store: MemoryStore) -> None:
         async with cluster(sim) as nodes:

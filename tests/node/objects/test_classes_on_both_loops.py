@@ -68,7 +68,7 @@ class Guest(Actor):
         return await visit(self.ctx)
 
     async def subscribe_wrongly(self) -> None:
-        self.ctx.system.pubsub.subscribe("news", self.visit)  # type: ignore[arg-type] # a method is no ref
+        self.ctx.system.pubsub.subscribe("news", self.visit)  # type: ignore[arg-type] # a method is not a ref
 
     async def wait(self, has_started: anyio.Event, may_end: anyio.Event) -> None:
         has_started.set()

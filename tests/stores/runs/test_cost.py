@@ -76,7 +76,7 @@ def test_job_reads_no_backlog(kind: str, statistics: str) -> None:
             query(database, "ANALYZE" if statistics == "full" else "VACUUM ANALYZE")
         else:
             await store._execute("ANALYZE")
-            await store.runs.apply([])  # loading the schema is no cost of a job
+            await store.runs.apply([])  # loading the schema is not a cost of a job
 
     async def main() -> None:
         async with empty_store(database) as store:

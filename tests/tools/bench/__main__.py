@@ -48,7 +48,7 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     if options.update_docs and options.rounds < ROUNDS:
         parser.error(f"--update-docs needs at least {ROUNDS} rounds")
     if options.baseline and not (options.baseline / PACKAGE / "__init__.py").exists():
-        parser.error(f"{options.baseline} is no checkout of {PACKAGE}")
+        parser.error(f"{options.baseline} is not a checkout of {PACKAGE}")
     return options
 
 

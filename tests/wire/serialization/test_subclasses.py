@@ -23,7 +23,7 @@ class Special(Ordinary):
 
 
 class Undecorated(Ordinary):
-    """No data class itself, so its attribute is no field."""
+    """No data class itself, so its attribute is not a field."""
 
     more: int = 0
 

@@ -42,7 +42,7 @@ class Authority:
         return make_certificate(self.certified_key, kind, uris, name="test", at=at, days=days)
 
     def issue_unreadable(self) -> CertifiedKey:
-        """Issue a certificate whose only URI is no valid UTF-8."""
+        """Issue a certificate whose only URI is not valid UTF-8."""
         issuer, issuer_key = _read(self.certified_key)
         key = ec.generate_private_key(ec.SECP256R1())
         uri = x509.UnrecognizedExtension(x509.SubjectAlternativeName.oid, b"\x30\x03\x86\x01\xff")

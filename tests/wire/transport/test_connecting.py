@@ -59,7 +59,7 @@ async def test_kernel_holds_few_unsent_bytes_at_both_ends() -> None:
         nursery.start_soon(listener.serve, lambda stream: note_limit(stream, acceptor()))
         await note_limit(await env.connect("127.0.0.1", env.local_port(listener)), dialer())
         nursery.cancel_scope.cancel()
-    assert [0 < limit <= 256 * 1024 for limit in limits] == [True, True]  # -1 is no limit
+    assert [0 < limit <= 256 * 1024 for limit in limits] == [True, True]  # -1 means no limit
 
 
 @pytest.mark.parametrize("seconds", [0.0, 3.0, math.inf])

@@ -63,7 +63,7 @@ async def test_peer_that_sends_too_fast_does_not_lose_the_connection(autojump_cl
 
 
 async def test_link_with_infinite_dead_after_never_ends(autojump_clock: MockClock) -> None:
-    """L14: the silent peer gets PINGs for ever."""
+    """L14: the silent peer gets PINGs forever."""
     async with running_links(limits(1.0, math.inf)) as (one, other):
         other.pipe.hold()
         await trio.sleep(1_000)

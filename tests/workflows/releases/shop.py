@@ -34,7 +34,7 @@ PLACES = {*RUNS, "schedule", "tell", "timer"}
 
 
 def order_class(release: str) -> Any:
-    """Define the class anew. It replaces that of the previous release, as after a reload."""
+    """Define the class again. It replaces that of the previous release, as after a reload."""
     options: dict[str, Any] = {
         "renamed": {"upcasters": [lambda old: {"quantity": old["count"]}]},
         "grams": {"upcasters": [lambda old: {"count": old["count"] * 1000}]},

@@ -58,7 +58,7 @@ def test_days_are_those_of_the_cron_of_unix(expression: str, days: list[int]) ->
 
 @pytest.mark.parametrize("when", [Every(seconds=40), Every(seconds=40, overlap="allow")])
 async def test_schedule_runs_again_when_it_gets_a_class_that_is_served(entity_system: TestSystem, when: Every) -> None:
-    """J8: the start for the old class waits for ever."""
+    """J8: the start for the old class waits forever."""
     entity_system.serve(Report, runs := Runs())
     await entity_system.schedules.set("sales", Digest, when, argument="ann")
     await anyio.sleep(45)

@@ -6,7 +6,7 @@ store, passes the events after the position in this row to the handler, and stor
 A reset claims the row, too, and writes the position 0. So it works from any process, and the running projection cannot
 overwrite it. The projection notices within a second that it has lost its claim, and starts again.
 
-A projection is no durable actor, because that would notice a lost claim only at its next change.
+A projection is not a durable actor, because that would notice a lost claim only at its next change.
 """
 
 from __future__ import annotations

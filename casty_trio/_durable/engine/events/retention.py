@@ -66,7 +66,7 @@ class EventRetention:
         self._is_running = False
 
     def keep(self, kind: str, entity_id: str, seconds: float) -> None:
-        """Set for how long the events of the sharded type ``kind`` are kept; infinity keeps them for ever.
+        """Set for how long the events of the sharded type ``kind`` are kept; infinity keeps them forever.
 
         If ``kind`` is empty, this applies to the single actor ``entity_id``. The first finite value starts the task that
         deletes events.

@@ -53,7 +53,7 @@ _decode = msgspec.msgpack.Decoder(Snapshot).decode
 
 
 def _read_snapshot(stored: bytes | None) -> Snapshot | None:
-    """Decode a stored state as a snapshot; None if it is missing, or is no snapshot."""
+    """Decode a stored state as a snapshot; None if it is missing, or is not a snapshot."""
     try:
         return None if stored is None else _decode(stored)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):

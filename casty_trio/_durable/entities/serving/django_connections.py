@@ -1,7 +1,7 @@
 """Looks after Django's database connections in steps and methods, as Django does in requests.
 
 Django keeps one connection in each thread, and replaces a broken or old one only at the start and the end of a request. A
-node has no requests. So after a restart of the database, all queries in a thread would fail for ever.
+node has no requests. So after a restart of the database, all queries in a thread would fail forever.
 
 Django is not imported here. A program that does not use it pays for a look-up in `sys.modules`.
 """

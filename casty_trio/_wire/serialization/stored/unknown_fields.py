@@ -229,7 +229,7 @@ class _ObjectFinder:
             elif field.name not in (EXTRA, UNSET) and not _may_omit_fields(info):
                 self.missing.add((cls, field.name))
 
-        # msgspec writes the tag of a struct beside its fields, but the tag is no unknown field.
+        # msgspec writes the tag of a struct beside its fields, but the tag is not an unknown field.
         if (tag := tag_key(cls)) is not None:
             values.pop(tag if is_map(plain) else 0, None)
         unknown = {key: value for key, value in values.items() if key not in removed_fields_of(cls)}

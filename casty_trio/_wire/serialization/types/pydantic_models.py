@@ -33,7 +33,7 @@ _STAND_INS: Final[dict[str, Any]] = {
     **dict.fromkeys(("Json", "JsonValue"), Any),
     "EmailStr": str,
 }
-"""Annotations of pydantic that are no classes of values, and the types of their values."""
+"""Annotations of pydantic that are not classes of values, and the types of their values."""
 
 _EMPTY_CONTAINERS: Final[tuple[Any, ...]] = (list, tuple, set, frozenset, dict)
 

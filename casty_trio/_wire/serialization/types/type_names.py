@@ -70,7 +70,7 @@ def message(name: str, *, upcasters: Sequence[Upcaster] = (), removed_fields: Se
             Jobs, workflows, tells and timers ignore the removed fields, and wait for a release that knows any other.
 
     Raises:
-        UnsupportedTypeError: the name is not allowed, another class has it, or ``removed_fields`` is no list of names. If
+        UnsupportedTypeError: the name is not allowed, another class has it, or ``removed_fields`` is not a list of names. If
             the same class is defined again, as after a reload or in a notebook, the new one replaces the old one in systems
             and clients that are created later.
 

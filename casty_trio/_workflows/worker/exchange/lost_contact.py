@@ -2,9 +2,9 @@
 
 | The node reaches | Danger | Reaction |
 | --- | --- | --- |
-| workers of its types, but not their store | its runs keep their places for ever | it downs itself after `STORE_PATIENCE` |
+| workers of its types, but not their store | its runs keep their places forever | it downs itself after `STORE_PATIENCE` |
 | neither the store nor a majority | its steps run beside those of the next owner | it interrupts them |
-| the store, but no majority | its runs are blamed for a crash | `Worker` records that its loss is no crash |
+| the store, but no majority | its runs are blamed for a crash | `Worker` records that its loss is not a crash |
 
 If all nodes lose the store, nothing happens. A failover of the database must not fail the jobs with ``attempts=1``.
 """

@@ -42,7 +42,7 @@ class WorkerStop:
         self._is_settled = is_settled
 
     def start(self) -> None:
-        """Record that the loss of this node is no crash. From now on, it takes no run, and starts no step."""
+        """Record that the loss of this node is not a crash. From now on, it takes no run, and starts no step."""
         if not self.has_started:
             self.has_started = True
             self._wake()  # the next exchange stores that this node stops

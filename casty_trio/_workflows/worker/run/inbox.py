@@ -116,7 +116,7 @@ class _ReceiveGroup(NamedTuple):
         """Iterate over the oldest receive of each bucket that wants these values."""
         code = None if values is None else _hash(values)
         for bucket in self.buckets.values() if code is None else (self.buckets.get(each, {}) for each in (code, None)):
-            # An undecodable message fits all, so the workflow pauses with the reason, and does not wait for ever.
+            # An undecodable message fits all, so the workflow pauses with the reason, and does not wait forever.
             yield from islice((each for each in bucket.values() if values is None or values == each.values), 1)
 
 

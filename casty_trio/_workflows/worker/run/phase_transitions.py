@@ -74,7 +74,7 @@ def _set_status(transaction: WorkflowTransaction, has_work: bool) -> None:
     attempts = transaction.attempts
     failures = state.failures.values()
     # A workflow needs an operator if it has paused, if a step has no attempts left, or if a call was set aside. Without a
-    # reason, such a workflow would show as running for ever, and nobody would resume it.
+    # reason, such a workflow would show as running forever, and nobody would resume it.
     reason = state.pause or (reason_of_paused_steps(state) if failures else "")
     reason = reason or (set_aside_reason(state) if state.set_aside else "")
     commit.is_hung = attempts.is_hung

@@ -160,7 +160,7 @@ MUTANTS = [
     ),
     mutant(
         "C12-settle",
-        "nodes that reach only the store wait for a majority for ever",
+        "nodes that reach only the store wait for a majority forever",
         "sim/test_store_splits.py::test_nodes_that_reach_only_the_store_settle_on_one_side",
         ("TableWatcher.observe", "self._waited += increased", "pass"),
     ),

@@ -231,7 +231,7 @@ MUTANTS = [
     ),
     mutant(
         "D15-stay",
-        "empty rows stay for ever",
+        "empty rows stay forever",
         "durable/engine/test_cleanup.py::test_number_of_rows_stops_growing_under_constant_load",
         ("Cleanup.remove_empty_rows", "self._age", "10**9"),
     ),

@@ -99,7 +99,7 @@ MUTANTS = [
     ),
     mutant(
         "M6",
-        "failed jobs stay recent for ever",
+        "failed jobs stay recent forever",
         "node/monitoring/test_undone_work.py::test_type_is_a_problem_while_its_recent_jobs_mostly_fail",
         ("WorkflowMeter.recently_ended", "before[status]", "0"),
     ),
