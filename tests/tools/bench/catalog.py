@@ -174,12 +174,8 @@ SUMMARY = (
     Row("Items of one stream over TCP, with `buffer=256`", "items_per_s", DIRECT_BUFFERED),
     Row("Tells in one process, plain handler", "tell_per_s", LOCAL),
     Row("Hops in a ring, handlers with `await`", "ring_per_s", SAVINA_AWAIT),
-    Row("Calls of one entity, 64 callers", "busy_call_per_s", CALLS),
-    Row("Calls of one entity, one caller", "call_per_s", CALLS),
-    Row("Workflows, 64 callers", "workflow_64_per_s", WORKFLOWS),
-    Row("Tiny jobs", "jobs_per_s", QUEUES),
 )
-"""The table of the README: rates from `TABLES`, also those in which we are behind."""
+"""The table of the README: the rates of actors from `TABLES`, also those in which we are behind."""
 
 GROUPS: Sequence[Sequence[str]] = (
     (
