@@ -36,7 +36,7 @@ MAX_REMEMBERED: Final = 1_000
 Beyond this number, the node warns the late subscribers of every topic.
 """
 
-REGISTER_EARLY: Final = "When a node starts, call it before the first await"
+REGISTER_EARLY: Final = "At the start of a node, register before the first await"
 """Clients connect to a restarted node as soon as its program awaits something, and send the messages that they have kept."""
 
 

@@ -182,7 +182,7 @@ def test_topic_that_no_node_has_registered_cannot_be_followed() -> None:
 
 def test_topic_has_to_be_registered_on_the_contact() -> None:
     async def program(nodes: Cluster, client: ClusterClient) -> None:
-        with pytest.raises(UnknownActorError, match="the contact has not registered"):
+        with pytest.raises(UnknownActorError, match=r"the contact has not registered.*before the first await"):
             async with client.follow_topic(PRICES, Price):
                 pass
 
