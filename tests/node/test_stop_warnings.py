@@ -53,6 +53,15 @@ class SlowSaver(Actor):
     async def visit(self) -> None: ...
 
 
+class LateSaver(Actor):
+    @resource
+    async def _row(self) -> AsyncIterator[None]:
+        yield
+        self.ctx.tell(self.save)
+
+    async def save(self) -> None: ...
+
+
 def spawn(system: ClusteredActorSystem, kind: str) -> ActorRef[Any]:
     if kind == "sharded":
         return system.spawn(Behaviors.sharded(Behaviors.of(Room, [])))
@@ -133,6 +142,19 @@ def test_actor_that_tells_itself_is_warned_until_it_uses_a_timer(
 
     simulate(scenario, seed=1)
     assert ["use a timer" in each and "hook" not in each for each in warnings_in(caplog)] == [True] * count
+
+
+def test_clean_up_that_tells_its_own_actor_is_advised_to_do_the_work_directly(caplog: pytest.LogCaptureFixture) -> None:
+    """A timer would never fire there."""
+
+    async def scenario(sim: Simulation) -> None:
+        async with node(sim, "a") as system:
+            system.spawn(Behaviors.sharded(LateSaver))
+            await system.proxy(LateSaver, "a").save()
+
+    simulate(scenario, seed=1)
+    [warning] = warnings_in(caplog)
+    assert "In a clean-up, do the work directly" in warning
 
 
 def test_message_that_waits_for_a_stopped_singleton_does_not_blame_the_setup(caplog: pytest.LogCaptureFixture) -> None:

@@ -42,8 +42,8 @@ async def test_idle_entity_takes_a_burst_of_large_calls() -> None:
     assert await call_concurrently(50) == {"stored": 50}
 
 
-async def test_hard_limit_still_applies_to_a_burst() -> None:
+async def test_burst_stays_below_the_hard_limit() -> None:
     """S9."""
     outcomes = await call_concurrently(200)
-    assert 150 <= outcomes["stored"] <= 170
+    assert 120 <= outcomes["stored"] <= 130
     assert outcomes["refused"] == 200 - outcomes["stored"]
