@@ -88,10 +88,10 @@ overlap local-end        warns    warns     warns    raises   raises    raises  
 
 all     client           warns    warns     -        raises   raises    -        arrives  arrives  -             -
 all     method           warns    warns     arrives  raises   raises    arrives  raises   arrives  raises        raises
-all     job              warns    arrives   arrives  raises   arrives   arrives  arrives  arrives  arrives       arrives
+all     job              warns    arrives   arrives  raises   arrives   arrives  arrives  arrives  raises        arrives
 all     singleton-timer  arrives  warns     arrives  arrives  raises    arrives  arrives  arrives  arrives       arrives
 all     sharded-timer    warns    warns     arrives  raises   raises    arrives  arrives  arrives  raises        raises
-all     entity-timer     arrives  warns     arrives  arrives  raises    arrives  arrives  arrives  raises        raises
+all     entity-timer     warns    warns     arrives  arrives  raises    arrives  arrives  arrives  raises        raises
 all     local-loop       warns    warns     arrives  raises   raises    arrives  raises   arrives  raises        raises
 all     local-timer      warns    warns     arrives  raises   raises    arrives  raises   arrives  raises        raises
 all     singleton-end    warns    warns     arrives  raises   raises    arrives  raises   arrives  raises        raises
