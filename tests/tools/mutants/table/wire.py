@@ -197,6 +197,19 @@ MUTANTS = [
         ("Connector.dial_member", "offer.uid in known", "True"),
     ),
     mutant(
+        "W3-stopping",
+        "a node gives its proof on earlier connections after it has freed its port",
+        "cluster/membership/test_unproved_peers.py::"
+        "test_node_gives_no_proof_on_earlier_connections_after_it_has_freed_its_port",
+        ("Node._close_connections", "self.admission.cancel_handshakes()", "None"),
+    ),
+    mutant(
+        "W3-balancer",
+        "the second dial hides the advice for a seed that is a load balancer",
+        "cluster/membership/test_unproved_peers.py::test_seed_that_leads_to_several_nodes_is_refused_with_advice",
+        ("Connector.dial_member", "check_address(offer)", "None"),
+    ),
+    mutant(
         "W3-log",
         "failed handshakes hide the other warnings of a node",
         "cluster/remote/test_admission.py::test_failed_handshakes_do_not_use_up_the_limit_of_other_warnings",
