@@ -5,11 +5,20 @@ from datetime import UTC, datetime, timedelta
 from typing import assert_type
 
 from casty_trio import ClusterClient, ClusteredActorSystem, Entity
+from casty_trio.cluster import RendezvousHash
 
 
 @dataclass
 class Balance:
     amount: int = 0
+
+
+class Spread(Entity[int], allocation=RendezvousHash()):
+    pass
+
+
+class NotSpread(Entity[int], allocation="hash"):  # type: ignore[arg-type] # pyright: ignore[reportGeneralTypeIssues, reportArgumentType]
+    pass
 
 
 class Account(Entity[Balance]):

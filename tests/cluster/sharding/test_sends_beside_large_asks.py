@@ -1,6 +1,10 @@
 """Large asks from an entity's own node keep its default mailbox full, while a client uses `send`."""
 
+from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
+from itertools import count
 
 import pytest
 import trio
@@ -63,3 +67,49 @@ def test_sends_are_neither_lost_nor_starved(uploaders: int) -> None:
 
     simulate(scenario, seed=1)
     assert handled == list(range(300))
+
+
+async def flood(system: ClusteredActorSystem, turns: Iterator[int]) -> None:
+    """The task that runs first sends the tells, and each later one an ask."""
+    ref = system.entity_ref("files", "a")
+    if next(turns) == 0:
+        for number in range(100_000):
+            ref.tell("fast" if number else "slow")
+    else:
+        with suppress(MailboxFullError):
+            await system.ask(ref, partial(Upload, b""))
+
+
+def test_burst_of_small_asks_leaves_room_for_sends() -> None:
+    """S9: the asks arrive in the same round as 100 000 tells, so no handler runs yet."""
+    handled = list[int]()
+
+    async def handle(ctx: ActorContext[Upload | int | str], message: Upload | int | str) -> None:
+        if message == "slow":
+            await trio.sleep(1)
+        elif isinstance(message, Upload):
+            message.reply_to.tell(None)
+        elif isinstance(message, int):
+            handled.append(message)
+
+    def file(_: str) -> Behavior[Upload | int | str]:
+        return Behaviors.receive(handle)
+
+    async def scenario(sim: Simulation) -> None:
+        async with node(sim, "a") as system, ClusterClient([("a", 1)], "shop", env=sim.env("client")) as client:
+            system.spawn(Behaviors.sharded(file), "files")
+            await trio.sleep(1)
+            await client.entity_ref("files", "a").send(0)
+            await trio.sleep(1)
+
+            turns = count()
+            async with trio.open_nursery() as tasks:
+                for _ in range(10_001):
+                    tasks.start_soon(flood, system, turns)
+                await trio.sleep(0.1)
+                for number in range(1, 10):
+                    await client.entity_ref("files", "a").send(number)
+            await trio.sleep(5)
+
+    simulate(scenario, seed=1)
+    assert handled == list(range(10))
