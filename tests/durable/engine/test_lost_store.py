@@ -11,6 +11,7 @@ import pytest
 import trio
 
 from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem, PersistedEvent
+from casty_trio._actors.mailbox.items import InDoubtMessage
 from casty_trio._stores.records import StateCommit
 from casty_trio.errors import OutcomeUnknownError
 from casty_trio.stores import MemoryStore
@@ -233,6 +234,21 @@ def test_told_messages_take_effect_once_and_in_order_although_their_commit_has_f
         assert await cluster.append("n1", entity_id, 500) == list(range(501))
 
     run(test)
+
+
+def test_tell_in_doubt_that_the_new_owner_cannot_resolve_causes_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+    """L4: the previous owner has handed over a tell that this release cannot decode."""
+
+    async def test(cluster: Cluster) -> None:
+        entity_id = cluster.id_on_n1()
+        await cluster.append("n1", entity_id, 0)
+        cluster.systems["n1"].entity_ref("log", entity_id).tell(InDoubtMessage(b"", 1, 0))
+        assert await cluster.append("n1", entity_id, 1) == [0, 1]
+
+    run(test)
+    [warning] = caplog.messages
+    assert "is lost" in warning
+    assert "its change may not be stored" in warning
 
 
 def test_stashed_message_moves_once_and_the_stop_message_does_not_move() -> None:

@@ -36,6 +36,24 @@ MUTANTS = [
         ("Dispatcher.leave_all", "type(item) not in UNCOUNTED", "False"),
     ),
     mutant(
+        "L4-warning",
+        "a dead letter is logged only at INFO",
+        "node/test_table_of_drops.py::test_loss_has_the_warnings_in_the_table[full_connection_to_an_actor]",
+        ("DeadLetterReporter.add", "quiet is None", "False"),
+    ),
+    mutant(
+        "L4-routine",
+        "a message for an actor that has ended causes a warning",
+        "node/test_table_of_drops.py::test_loss_has_the_warnings_in_the_table[actor_has_stopped_itself]",
+        ("DeadLetterReporter.add", "quiet is None", "True"),
+    ),
+    mutant(
+        "L4-names",
+        "a client hides the failures of actors behind the losses for invented types",
+        "node/test_table_of_drops.py::test_invented_types_of_a_client_hide_no_failure_of_an_actor",
+        ("_group_of", "f'/{name}'.split()[0]", "f'/{name}'"),
+    ),
+    mutant(
         "L4-last-host",
         "the last host of a type drops messages without a warning",
         "node/test_unnoticed_drops.py::test_the_last_host_drops_no_message_silently",
