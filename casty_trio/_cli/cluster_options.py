@@ -23,7 +23,8 @@ ClientCommand = Callable[..., Awaitable[int | None]]  # takes the parsed argumen
 
 AddCommand = Callable[[str, ClientCommand, str], argparse.ArgumentParser]  # takes its name, its function and its help
 
-DISCOVERY = f"such as dns:shop.internal?port=25520; the kinds are {', '.join(DISCOVERIES)}"
+KINDS = ", ".join(DISCOVERIES)
+DISCOVERY = f"such as dns:shop.internal?port=25520 or static:a:25520,b:25520. KIND is one of {KINDS}"
 
 
 def add_cluster_options(parser: argparse.ArgumentParser, nodes: str, nodes_help: str, store_help: str) -> None:
@@ -31,18 +32,26 @@ def add_cluster_options(parser: argparse.ArgumentParser, nodes: str, nodes_help:
 
     ``nodes`` names the option for addresses, such as ``--seed``. The two help strings are for it and for ``--store``.
     """
-    parser.add_argument("--system", required=True, metavar="NAME", help="the cluster's name")
-    parser.add_argument("--store", help=f"{store_help}: {STORE}")
-    place = parser.add_mutually_exclusive_group()
+    cluster = parser.add_argument_group("finding the cluster")
+    cluster.add_argument("--system", required=True, metavar="NAME", help="name of the cluster, which all its nodes share")
+    cluster.add_argument("--store", help=f"{store_help}: {STORE}")
+    place = cluster.add_mutually_exclusive_group()
     place.add_argument(nodes, type=address, action="append", default=[], metavar="HOST:PORT", help=nodes_help)
-    place.add_argument("--discovery", metavar="KIND:NAME", help=f"finds such nodes: {DISCOVERY}")
-    secret = parser.add_mutually_exclusive_group()
-    twice = "with the shared secret; give it twice while the secret is being changed"
-    secret.add_argument("--secret-file", type=Path, action="append", default=[], metavar="FILE", help=f"file {twice}")
-    secret.add_argument("--secret-env", action="append", default=[], metavar="VARIABLE", help=f"variable {twice}")
-    parser.add_argument("--cert", type=Path, metavar="FILE", help="certificate of this node or client")
-    parser.add_argument("--key", type=Path, metavar="FILE", help="private key of the certificate")
-    parser.add_argument("--ca", type=Path, metavar="FILE", help="certificates of the trusted authorities")
+    discovery = f"where to look up the addresses of the nodes, {DISCOVERY}"
+    place.add_argument("--discovery", metavar="KIND:NAME", help=discovery)
+
+    credentials = parser.add_argument_group("authentication")
+    secret = credentials.add_mutually_exclusive_group()
+    twice = "While you replace the secret, give this option twice: the new secret, then the old one"
+    file = f"read the cluster's shared secret from this file (default: the variable CASTY_SECRET, or the store). {twice}"
+    secret.add_argument("--secret-file", type=Path, action="append", default=[], metavar="FILE", help=file)
+    variable = f"read the cluster's shared secret from this environment variable. {twice}"
+    secret.add_argument("--secret-env", action="append", default=[], metavar="VARIABLE", help=variable)
+    certificate = "use TLS, with the certificate in this PEM file; needs --key and --ca"
+    credentials.add_argument("--cert", type=Path, metavar="FILE", help=certificate)
+    credentials.add_argument("--key", type=Path, metavar="FILE", help="PEM file with the private key for --cert")
+    authorities = "PEM file with the certificate authorities whose TLS certificates are trusted"
+    credentials.add_argument("--ca", type=Path, metavar="FILE", help=authorities)
 
 
 def address(text: str) -> tuple[str, int]:

@@ -19,8 +19,8 @@ DRAIN_TIMEOUT: Final = 120.0
 def add_removal_arguments(drain: argparse.ArgumentParser, down: argparse.ArgumentParser) -> None:
     """Add the arguments of ``drain`` and ``down``, apart from those for connecting to the cluster."""
     for parser in (drain, down):
-        parser.add_argument("node", metavar="NODE", help="the id of the member, as 'members' prints it")
-    wait = "exit with 1 if it is still a member after this time; 0 does not wait (default: %(default)s)"
+        parser.add_argument("node", metavar="NODE", help="id of the node, as 'members' prints it")
+    wait = "wait this long for the node to leave, and exit with 1 if it has not; 0 does not wait (default: %(default)s)"
     drain.add_argument("--wait", type=float, default=DRAIN_TIMEOUT, metavar="SECONDS", help=wait)
 
 

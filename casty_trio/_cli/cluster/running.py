@@ -10,17 +10,18 @@ import msgspec
 from casty_trio._base.env import Env
 from casty_trio._base.validation import check_count
 from casty_trio._cli.cluster_options import AddCommand, create_client
+from casty_trio._cli.option_parser import limit_help
 from casty_trio._cli.output import write_json, write_lines, write_table
 from casty_trio._node.monitoring.inspector_results import RunningEntities, RunningEntity
 from casty_trio._node.monitoring.requests import MAX_ROWS
 
 
 def add_running_command(add: AddCommand) -> None:
-    command = add("running", list_running, "list the running ids of a sharded type with their nodes")
-    command.add_argument("type", metavar="TYPE", help="the name of the sharded type")
-    command.add_argument("--prefix", default="", metavar="TEXT", help="only the ids that start with this")
-    command.add_argument("--after", default="", metavar="ID", help="only the ids that follow this one")
-    command.add_argument("--limit", type=int, default=100, metavar="COUNT", help="at most so many (default: %(default)s)")
+    command = add("running", list_running, "list the actors of a sharded type that are in memory, with their nodes")
+    command.add_argument("type", metavar="TYPE", help="name of the sharded type, such as Cart")
+    command.add_argument("--prefix", default="", metavar="TEXT", help="list only the ids that start with this text")
+    command.add_argument("--after", default="", metavar="ID", help="list only the ids that sort after this id")
+    command.add_argument("--limit", type=int, default=100, metavar="COUNT", help=limit_help("ids"))
 
 
 async def list_running(options: argparse.Namespace, env: Env) -> int:

@@ -12,6 +12,7 @@ from casty_trio._base.env import Env
 from casty_trio._base.validation import check_count
 from casty_trio._cli.cluster_options import AddCommand, create_client
 from casty_trio._cli.entity_details import time_text
+from casty_trio._cli.option_parser import limit_help
 from casty_trio._cli.output import printable, write_json, write_lines, write_rows
 from casty_trio._node.monitoring.inspector import Inspector
 from casty_trio._node.monitoring.inspector_results import ScheduleRow
@@ -19,17 +20,25 @@ from casty_trio.errors import StoreUnavailableError
 
 
 def add_schedule_commands(add: AddCommand) -> None:
-    listing = add("schedules", _list, "list the schedules, with their last and their next run")
-    listing.add_argument("--prefix", default="", metavar="TEXT", help="only those whose names start with this")
-    listing.add_argument("--after", default="", metavar="NAME", help="only those whose names follow this one")
-    listing.add_argument("--limit", type=int, default=1000, metavar="COUNT", help="at most so many (default: %(default)s)")
+    listing = add("schedules", _list, "list the schedules that start workflows, with their last and their next run")
+    listing.add_argument("--prefix", default="", metavar="TEXT", help="list only the names that start with this text")
+    listing.add_argument("--after", default="", metavar="NAME", help="list only the names that sort after this name")
+    listing.add_argument("--limit", type=int, default=1000, metavar="COUNT", help=limit_help("schedules"))
     for command in (
-        add("schedules pause", partial(_change, Inspector.pause_schedule, "paused"), "let a schedule start no workflows"),
+        add(
+            "schedules pause",
+            partial(_change, Inspector.pause_schedule, "paused"),
+            "stop a schedule from starting workflows",
+        ),
         add("schedules resume", partial(_change, Inspector.resume_schedule, "resumed"), "continue a paused schedule"),
-        add("schedules trigger", _trigger, "start a workflow of a schedule now, and print its TYPE/ID"),
-        add("schedules delete", partial(_change, Inspector.delete_schedule, "deleted"), "delete a schedule"),
+        add("schedules trigger", _trigger, "start the workflow of a schedule now, and print its TYPE/ID"),
+        add(
+            "schedules delete",
+            partial(_change, Inspector.delete_schedule, "deleted"),
+            "delete a schedule that no code declares",
+        ),
     ):
-        command.add_argument("name", metavar="SCHEDULE", help="the name of the schedule")
+        command.add_argument("name", metavar="SCHEDULE", help="name of the schedule")
 
 
 async def _list(options: argparse.Namespace, env: Env) -> None:

@@ -17,6 +17,7 @@ from casty_trio._base.interfaces.workflow_handle import WorkflowStatus
 from casty_trio._base.validation import check_count
 from casty_trio._cli.cluster_options import create_client, split_entity
 from casty_trio._cli.entity_details import time_text
+from casty_trio._cli.option_parser import limit_help
 from casty_trio._cli.output import printable, write_json, write_lines, write_table
 from casty_trio._node.monitoring.formatting import count
 from casty_trio._node.monitoring.inspector_results import Workflows
@@ -32,39 +33,50 @@ PAST_TENSE: Final = {"retry": "retried", "resume": "resumed", "cancel": "cancell
 def add_workflow_commands(add_command: Callable[..., argparse.ArgumentParser]) -> None:
     """Add the commands. ``add_command`` takes a name, a function and a help text, and adds the options for connecting."""
     listing = add_command("workflows", list_workflows, "list workflows and jobs, the newest first")
-    listing.add_argument("type", nargs="?", default="", metavar="TYPE", help="only those of this type")
-    listing.add_argument("--limit", type=int, default=100, metavar="COUNT", help="at most so many (default: %(default)s)")
-    listing.add_argument("--before", type=int, default=0, metavar="NUMBER", help="continue a list that has printed this")
+    listing.add_argument("type", nargs="?", default="", metavar="TYPE", help="list only the workflows or jobs of this type")
+    listing.add_argument("--limit", type=int, default=100, metavar="COUNT", help=limit_help("workflows"))
+    before = "print the next page of a long list; the previous page ends with the NUMBER to pass"
+    listing.add_argument("--before", type=int, default=0, metavar="NUMBER", help=before)
     _add_filters(listing)
-    retry = add_command("retry", partial(act, "retry"), "start a failed or cancelled workflow again, or all that match")
-    resume = add_command("resume", partial(act, "resume"), "continue a paused workflow, or all that match")
-    cancel = add_command("cancel", partial(act, "cancel"), "cancel a workflow, or all that match")
+    retry = add_command("retry", partial(act, "retry"), "run failed or cancelled workflows or jobs again from the start")
+    resume = add_command("resume", partial(act, "resume"), "continue workflows or jobs that an error has paused")
+    cancel = add_command("cancel", partial(act, "cancel"), "cancel workflows or jobs")
     for parser in (retry, resume, cancel):
-        parser.add_argument(
-            "entity", nargs="?", type=_not_empty, metavar="TYPE/ID", help="with --all, only a type or nothing"
-        )
-        parser.add_argument("--all", action="store_true", help="all workflows that match the filters")
+        workflow = "the workflow or job, such as Checkout/order-17; with --all, only a TYPE, or nothing for all types"
+        parser.add_argument("entity", nargs="?", type=_not_empty, metavar="TYPE/ID", help=workflow)
+        every = "act on all workflows and jobs that match the filters, which work only with this option"
+        if parser is retry:
+            every += ". Child workflows are skipped, and cancelled ones need --status cancelled"
+        parser.add_argument("--all", action="store_true", help=every)
         parser.add_argument("--yes", action="store_true", help="with --all: do not ask for a confirmation")
-        parser.add_argument(
-            "--reason", type=_not_empty, metavar="TEXT", help="with --all: only those whose reason contains this"
-        )
+        reason = "with --all: only the workflows whose reason for their pause or failure contains this text"
+        parser.add_argument("--reason", type=_not_empty, metavar="TEXT", help=reason)
         _add_filters(parser)
-    resume.add_argument("--accept-stored", action="store_true", help="keep the stored results although arguments differ")
-    resume.add_argument("--force", action="store_true", help="continue although the replay misses stored operations")
-    cancel.add_argument("--force", action="store_true", help="end it immediately, without its compensations")
+
+    accept = "reuse the stored results of finished steps, although the code now calls these steps with other arguments"
+    resume.add_argument("--accept-stored", action="store_true", help=accept)
+    differs = "continue although the code differs from the recorded steps; changed steps run again"
+    resume.add_argument("--force", action="store_true", help=differs)
+    immediately = "end the workflow immediately, without running the compensations that undo its steps"
+    cancel.add_argument("--force", action="store_true", help=immediately)
 
 
 def _add_filters(parser: argparse.ArgumentParser) -> None:
     group = parser.add_argument_group("filters")
-    group.add_argument("--status", choices=get_args(WorkflowStatus))
-    problem = "a step has been failing for ten minutes, its thread has outlived its time limit, or the inbox is full"
+    group.add_argument("--status", choices=get_args(WorkflowStatus), help="only the workflows with this status")
+    problem = (
+        "only the workflows with this problem: 'failing' (a step has been failing for ten minutes), 'hung' (a "
+        "synchronous step still runs after its timeout), or 'flooded' (too many messages wait for the workflow)"
+    )
     group.add_argument("--problem", choices=get_args(WorkflowProblem), help=problem)
-    group.add_argument("--queue", type=_not_empty, metavar="NAME")
-    group.add_argument("--queue-key", type=_not_empty, metavar="KEY", help="the key= of the start, such as a customer")
-    group.add_argument("--prefix", type=_not_empty, metavar="ID", help="the id, or its start")
-    since = "started at this time or later, such as 2030-01-31 or 2030-01-31T14:30; UTC unless it has an offset"
+    group.add_argument("--queue", type=_not_empty, metavar="NAME", help="only the workflows in this queue")
+    key = "only the workflows that were started with this queue key, such as the id of a customer"
+    group.add_argument("--queue-key", type=_not_empty, metavar="KEY", help=key)
+    group.add_argument("--prefix", type=_not_empty, metavar="ID", help="only the workflows whose id starts with this text")
+    since = "only the workflows started at this time or later, such as 2030-01-31 or 2030-01-31T14:30 (UTC by default)"
     group.add_argument("--since", type=_not_empty, metavar="TIME", help=since)
-    group.add_argument("--until", type=_not_empty, metavar="TIME", help="started before this time")
+    until = "only the workflows started before this time, in the same format as --since"
+    group.add_argument("--until", type=_not_empty, metavar="TIME", help=until)
 
 
 def _not_empty(value: str) -> str:

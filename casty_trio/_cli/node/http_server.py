@@ -36,12 +36,21 @@ log: Log = library_logger("web")
 
 
 def add_http_options(parser: argparse.ArgumentParser) -> None:
-    served = "serve probes, metrics and the dashboard, such as at 127.0.0.1:8558; needs the extra admin"
-    parser.add_argument("--http", type=_address, metavar="HOST:PORT", help=served)
-    token = f"file with the token of the dashboard (default: the variable {TOKEN_VARIABLE}; without one, a link is printed)"
-    parser.add_argument("--http-token-file", type=Path, metavar="FILE", help=token)
-    actions = "let the dashboard and the JSON API retry, resume and cancel work, change queues, and remove nodes"
-    parser.add_argument("--http-actions", action="store_true", help=actions)
+    group = parser.add_argument_group("health probes, metrics and the dashboard")
+    served = (
+        "serve health probes, Prometheus metrics and the dashboard over HTTP at this address, such as 127.0.0.1:8558; "
+        "needs casty-trio[admin]"
+    )
+    group.add_argument("--http", type=_address, metavar="HOST:PORT", help=served)
+    token = (
+        f"read the password of the dashboard from this file (default: the variable {TOKEN_VARIABLE}; without it, the node "
+        "generates a password, and prints a login link)"
+    )
+    group.add_argument("--http-token-file", type=Path, metavar="FILE", help=token)
+    actions = (
+        "allow users of the dashboard and its JSON API to retry, resume and cancel work, change queues, and remove nodes"
+    )
+    group.add_argument("--http-actions", action="store_true", help=actions)
 
 
 def _address(text: str) -> tuple[str, int]:

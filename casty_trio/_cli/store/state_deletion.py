@@ -11,7 +11,7 @@ import anyio
 
 from casty_trio._base.env import Env
 from casty_trio._cli.option_parser import Subcommands
-from casty_trio._cli.state import BATCH, STORE, parse_entity, use_store
+from casty_trio._cli.state import ACTOR, BATCH, STORE, parse_entity, use_store
 from casty_trio._cli.store.state_messages import visit_actors, visit_messages
 from casty_trio._durable.shared_data import storage
 from casty_trio._node.monitoring.stored_workflows import StoredWorkflows
@@ -38,17 +38,23 @@ MISSED_EVENTS: Final = (
 
 def add_deletion_commands(commands: Subcommands) -> None:
     """Add the subcommands ``state delete`` and ``state move``."""
-    delete = commands.add_parser("delete", help="delete everything about an actor or a workflow, also while nodes run")
+    delete = commands.add_parser("delete", help="delete all data of an actor or a workflow; nodes may keep running")
     delete.set_defaults(run=delete_actors)
-    delete.add_argument("store", metavar="STORE", help=STORE)
-    delete.add_argument("entity", metavar="TYPE/ID", help="the actor; /ID for one that is not an entity; TYPE with --all")
-    delete.add_argument("--all", action="store_true", help="all entities of the type, and all messages for it")
-    move = commands.add_parser("move", help="give the state, events and timers of a singleton to an entity")
+    delete.add_argument("store", metavar="STORE", help=f"the cluster's database: {STORE}")
+    delete.add_argument("entity", metavar="TYPE/ID", help=f"{ACTOR}; with --all, only TYPE")
+    delete.add_argument(
+        "--all",
+        action="store_true",
+        help="delete all actors or workflows of TYPE and their messages, without a confirmation",
+    )
+    move = commands.add_parser("move", help="move the stored data of an actor to an entity, after you have changed its code")
     move.set_defaults(run=move_actor)
-    move.add_argument("store", metavar="STORE", help=STORE)
-    move.add_argument("actor", metavar="/ID", help="the singleton, or another actor that is not an entity")
-    move.add_argument("entity", metavar="TYPE/ID", help="an entity that has stored nothing yet")
-    move.add_argument("--force", action="store_true", help="also if one of them seems to run, because its node has crashed")
+    move.add_argument("store", metavar="STORE", help=f"the cluster's database: {STORE}")
+    move.add_argument("actor", metavar="/ID", help="source: an actor that is not an entity, such as /tickets")
+    move.add_argument("entity", metavar="TYPE/ID", help="target: an entity that has stored nothing yet")
+    move.add_argument(
+        "--force", action="store_true", help="move even if the source or target seems to run, as after a crash"
+    )
 
 
 def delete_actors(options: argparse.Namespace, env: Env) -> None:

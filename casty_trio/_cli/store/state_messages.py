@@ -11,7 +11,7 @@ from datetime import timedelta
 import msgspec
 
 from casty_trio._base.env import Env
-from casty_trio._cli.option_parser import Subcommands
+from casty_trio._cli.option_parser import Subcommands, limit_help
 from casty_trio._cli.output import write_rows
 from casty_trio._cli.state import BATCH, STORE, parse_entity, use_store
 from casty_trio._durable.engine.inbox import RETRY_DELAYS
@@ -28,18 +28,21 @@ def add_message_commands(commands: Subcommands) -> None:
     """Add the subcommands ``state timers``, ``state messages`` and ``state stats``."""
     for name, run, help_text in (
         ("timers", list_timers, "print the stored timers, the next one first"),
-        ("messages", list_messages, "print the stored messages that wait or were set aside, the oldest one first"),
+        ("messages", list_messages, "print the stored messages that wait or have failed, the oldest first"),
         ("stats", show_statistics, "count the actors, jobs, workflows, timers and messages of each type"),
     ):
         parser = commands.add_parser(name, help=help_text)
         parser.set_defaults(run=run)
-        parser.add_argument("store", metavar="STORE", help=STORE)
-        parser.add_argument("--json", action="store_true", help="as JSON, for programs")
+        parser.add_argument("store", metavar="STORE", help=f"the cluster's database: {STORE}")
+        parser.add_argument("--json", action="store_true", help="print the output as JSON")
         if name != "stats":
-            parser.add_argument("actors", nargs="?", metavar="TYPE[/ID]", help="a sharded type or an actor; without it, all")
-            parser.add_argument("--limit", type=int, default=100, metavar="NUMBER", help="how many (default: %(default)s)")
+            actors = f"print only the {name} for this type or actor, such as Cart or Cart/ann"
+            parser.add_argument("actors", nargs="?", metavar="TYPE[/ID]", help=actors)
+            parser.add_argument("--limit", type=int, default=100, metavar="NUMBER", help=limit_help(name))
         if name == "messages":
-            parser.add_argument("--set-aside", action="store_true", help="only the messages that were set aside")
+            parser.add_argument(
+                "--set-aside", action="store_true", help="print only the messages that are no longer retried automatically"
+            )
 
 
 def list_timers(options: argparse.Namespace, env: Env) -> None:

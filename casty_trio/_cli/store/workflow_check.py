@@ -40,13 +40,14 @@ PASS_ARGUMENTS: Final = "In place of the class, name a function that takes the s
 
 def add_check_command(commands: Subcommands) -> None:
     parser = commands.add_parser(
-        "workflows check", help="list the workflows that would pause with this code; exit with 1 if any"
+        "workflows check",
+        help="before a deploy, list unfinished workflows whose recorded steps do not match new code; exit with 1 if any",
     )
     parser.set_defaults(run=_check)
-    program = "a workflow class, or a function that takes the system and only calls its method serve"
+    program = "the new code: a Workflow class, or a start function that only registers workflows with system.serve(...)"
     parser.add_argument("program", nargs="+", metavar="MODULE:NAME", help=program)
-    parser.add_argument("--store", required=True, help=f"is only read: {STORE}")
-    parser.add_argument("--json", action="store_true", help="as JSON, for programs")
+    parser.add_argument("--store", required=True, help=f"database with the workflows, which is only read: {STORE}")
+    parser.add_argument("--json", action="store_true", help="print the output as JSON")
 
 
 class Finding(NamedTuple):
