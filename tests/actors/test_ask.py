@@ -285,7 +285,7 @@ async def test_actor_that_asks_itself_gets_an_error_immediately(mailbox: Mailbox
     """L5: it can catch the error and continue."""
 
     async def receive(ctx: Ctx, message: Get) -> None:
-        with pytest.raises(SelfAskError, match="/worker asks itself"):
+        with pytest.raises(SelfAskError, match=r"/worker asks itself.*\. Use tell instead, or ask in a task"):
             await ctx.ask(ctx.self, Get, timeout=math.inf)
         message.reply_to.tell("caught")
 

@@ -181,3 +181,11 @@ def test_error_about_the_content_of_a_store_names_it_without_its_password(capsys
     error = capsys.readouterr().err
     assert parse_dsn(database)["dbname"] in error
     assert not LEAK.search(error)
+
+
+@pytest.mark.parametrize(("dsn", "is_url"), [("postgresql://ann:a/b@db/shop", True), ("host=db password=a b", False)])
+def test_malformed_connection_string_gets_only_the_advice_for_its_form(dsn: str, is_url: bool) -> None:
+    with pytest.raises(SettingsError) as caught:
+        parse_dsn(dsn)
+    assert ("Percent-encode" in str(caught.value)) == is_url
+    assert ("single quotes" in str(caught.value)) != is_url

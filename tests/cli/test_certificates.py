@@ -182,7 +182,7 @@ def test_missing_cryptography_package_is_named_with_its_extra(
     monkeypatch.delitem(sys.modules, "casty_trio._cli.certificates", raising=False)
     monkeypatch.delattr("casty_trio._cli.certificates", raising=False)
     monkeypatch.setitem(sys.modules, "cryptography", None)
-    assert 'pip install ".[certs]"' in error_of(capsys, "cert", "ca", "--out", tmp_path)
+    assert 'pip install "casty-trio[certs]"' in error_of(capsys, "cert", "ca", "--out", tmp_path)
     assert not list(tmp_path.iterdir())
 
 

@@ -132,4 +132,4 @@ async def test_outer_block_receives_the_signal_after_the_inner_one() -> None:
 def test_error_names_the_extra_for_uvloop(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "uvloop", None)
     assert main([*NODE, "--loop=uvloop"]) == 1
-    assert 'pip install ".[uvloop]"' in capsys.readouterr().err
+    assert 'pip install "casty-trio[uvloop]"' in capsys.readouterr().err

@@ -230,7 +230,7 @@ def test_import_without_starlette_names_the_extra() -> None:
     program = "import sys; sys.modules['starlette'] = None; import casty_trio; print('core'); import casty_trio.web"
     result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
     assert result.stdout == "core\n"
-    assert 'pip install ".[web]"' in result.stderr.splitlines()[-1]
+    assert 'pip install "casty-trio[web]"' in result.stderr.splitlines()[-1]
 
 
 async def test_call_that_is_under_way_when_its_client_ends_has_an_unknown_outcome() -> None:

@@ -187,7 +187,7 @@ async def test_plain_step_that_tells_is_advised_to_be_async() -> None:
     async with ClusteredActorSystem("site", store=MemoryStore()) as system:
         system.serve(Signup, await system.start(Counter))
         await system.workflow(Signup, "ann").start(None)
-        with pytest.raises(WorkflowPausedError, match="define a job or step with async def"):
+        with pytest.raises(WorkflowPausedError, match="define this function with async def"):
             await system.workflow(Signup, "ann").result()
 
 

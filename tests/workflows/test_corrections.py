@@ -1,5 +1,6 @@
 """A developer makes a mistake in a workflow or a job, and corrects it."""
 
+from functools import wraps
 from socket import socket
 
 import pytest
@@ -36,9 +37,14 @@ async def test_new_node_tries_a_workflow_before_it_reports_an_old_pause(actor_fa
 
 
 async def test_refusal_of_a_parameter_names_the_annotation_for_one_that_a_decorator_fills() -> None:
-    @job
     def send(connection: socket | None = None) -> None: ...
 
+    @job
+    @wraps(send)
+    def with_connection() -> None:
+        with socket() as connection:
+            send(connection)
+
     async with TestSystem() as system:
-        with pytest.raises(UnsupportedTypeError, match="a decorator supplies it to a job, annotate that parameter with Any"):
-            system.serve(send)
+        with pytest.raises(UnsupportedTypeError, match="a decorator supplies it to the job, annotate that parameter with"):
+            system.serve(with_connection)

@@ -158,7 +158,8 @@ class StoreContact:
         if reporter not in self._members or self.has_recent_table(self._now()):
             return False
         if not self._members_with_store:
-            self._node.cluster_log.warning("other members reach the store, and this node does not")
+            text = "other members reach the store, and this node does not, or its process was paused for a while"
+            self._node.cluster_log.warning(text)
         is_new = reporter not in self._members_with_store
         self._members_with_store.add(reporter)
         self.loss.add(report, self._now())

@@ -52,7 +52,7 @@ class Job(JobBase, Generic[P, R_co]):
         if options.get("on_failure") != "pause":
             step_options = replace(step_options, on_failure="fail")
         # The name of the step is fixed, so that a function with name= can be renamed while its jobs run.
-        self._step = StepDefinition(with_named_arguments(function), "job", "", step_options, is_job=True)
+        self._step = StepDefinition(with_named_arguments(function), "job", "", step_options, job_function=function)
         keywords = {name: options[name] for name in options.keys() & WorkflowKeywords.__optional_keys__}
         self._class = _new_class(self._step, {"name": function.__name__, **keywords}, is_named="name" in options)
 

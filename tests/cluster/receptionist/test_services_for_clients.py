@@ -317,7 +317,7 @@ def test_contact_forwards_messages_for_services_of_other_nodes() -> None:
         client._parts.router._lost = {remote.address.uid: (1, trio.current_time() + 100)}
         assert await ask_echo(client, remote) == f"hello from {'n2' if contact.peer.node_id == 'n1' else 'n1'}"
         removed_ref = ClientRef(client._parts.refs, replace(remote.address, uid=5))
-        with pytest.raises(UnknownActorError, match="is not exposed to clients, or has stopped"):
+        with pytest.raises(UnknownActorError, match="or its node has left or was removed"):
             await ask_echo(client, removed_ref)
 
     with_client(program, names=("n1", "n2"))

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import trio
 
-from casty_trio import ActorRef, Behavior, Behaviors, ClusteredActorSystem
+from casty_trio import ActorRef, Behavior, Behaviors, ClusteredActorSystem, job
 from casty_trio._cluster.membership.member_table import MemberChange, MemberRow, MemberTable
 from casty_trio.cluster import KeepMajority
 from casty_trio.errors import NodeDownedError
@@ -520,3 +520,29 @@ def test_members_that_have_lost_the_store_stop_when_a_new_node_replaces_them(cap
     run(scenario)
     assert "give all nodes the same store" not in caplog.text
     assert "n1 at n1:2000 (connected)" in caplog.text
+
+
+@pytest.mark.parametrize("serves_job", [False, True])
+def test_paused_node_names_the_pause_and_blames_only_jobs_that_it_serves(
+    serves_job: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    @job
+    def resize() -> None: ...
+
+    async def scenario(sim: Simulation, store: MemoryStore) -> None:
+        async with cluster(sim, seed_nodes=None, store=store) as nodes:
+            await nodes.form("n1", "n2")
+            if serves_job:
+                nodes.systems["n1"].serve(resize)
+            await trio.sleep(3)
+            sim.host("n1").pause()
+            await trio.sleep(25)
+            sim.host("n1").resume()
+            await trio.sleep(2)
+
+    run(scenario)
+    [late] = [line for line in caplog.messages if line.startswith("n1: this process was blocked")]
+    [without_store] = [line for line in caplog.messages if line.startswith("n1: other members reach the store")]
+    assert "paused" in late
+    assert "paused" in without_store
+    assert ("process=True" in late) == serves_job

@@ -80,7 +80,7 @@ def test_missing_package_is_named_with_its_extra(monkeypatch: pytest.MonkeyPatch
         raise ImportError(f"no module {name}")
 
     monkeypatch.setattr("casty_trio._base.validation.import_module", missing)
-    with pytest.raises(SettingsError, match=r'pip install "\.\[dns\]"'):
+    with pytest.raises(SettingsError, match=r'pip install "casty-trio\[dns\]"'):
         discovery.DnsService(NAME)
 
 

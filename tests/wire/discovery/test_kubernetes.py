@@ -182,5 +182,5 @@ def test_wrong_arguments_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
         raise ImportError(f"no module {name}")
 
     monkeypatch.setattr("casty_trio._base.validation.import_module", missing)
-    with pytest.raises(SettingsError, match=r'pip install "\.\[kubernetes\]"'):
+    with pytest.raises(SettingsError, match=r'pip install "casty-trio\[kubernetes\]"'):
         discovery.Kubernetes("shop")

@@ -8,7 +8,7 @@ import anyio
 import pytest
 from fastapi import Depends
 
-from casty_trio import ClusteredActorSystem, Entity, Queue, Workflow, current_workflow, job, step
+from casty_trio import Actor, Behaviors, ClusteredActorSystem, Entity, Queue, Workflow, current_workflow, job, step
 from casty_trio._cli.node.programs import _serve_all
 from casty_trio.errors import NonRetryableError, StepFailedError, UnsupportedTypeError, WorkflowPausedError
 from casty_trio.stores import MemoryStore
@@ -68,6 +68,20 @@ async def test_job_with_a_dependency_of_fastapi_is_advised_to_open_it() -> None:
 
     async with TestSystem() as system:
         with pytest.raises(UnsupportedTypeError, match=r"Depends does not work in a job.*open the resource in the job"):
+            system.serve(send)
+
+
+async def test_plain_class_gets_no_advice_for_other_situations() -> None:
+    class Dialer(Actor):
+        async def send(self, connection: socket) -> None: ...
+
+    @job
+    def send(connection: socket) -> None: ...
+
+    async with TestSystem() as system:
+        with pytest.raises(UnsupportedTypeError, match=r"make it a frozen dataclass.* cattrs hooks for it$"):
+            system.spawn(Behaviors.sharded(Dialer))
+        with pytest.raises(UnsupportedTypeError, match=r"make it a frozen dataclass.* cattrs hooks for it$"):
             system.serve(send)
 
 

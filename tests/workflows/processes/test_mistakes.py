@@ -31,7 +31,7 @@ def test_async_function_is_refused(decorator: Any) -> None:
 
 async def test_serve_names_the_missing_extra(entity_system: TestSystem, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "pebble", None)
-    with pytest.raises(SettingsError, match=r'pip install "\.\[process\]"'):
+    with pytest.raises(SettingsError, match=r'pip install "casty-trio\[process\]"'):
         entity_system.serve(risky.process_id)
 
 
