@@ -1,17 +1,27 @@
-"""Hooks of MkDocs for the changelog, and for the private classes that public methods return."""
+"""Hooks of MkDocs, which fill the generated pages, and turn guarantees and public names into links.
+
+The tests load this file where MkDocs is not installed, so it imports MkDocs only for annotations.
+"""
+
+from __future__ import annotations
 
 import inspect
+import posixpath
 import re
-from collections.abc import Iterable
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator
+from functools import lru_cache
 from pathlib import Path
-from typing import get_args, get_type_hints
-
-from mkdocs.structure.pages import Page
+from typing import TYPE_CHECKING, get_args, get_type_hints
 
 from casty_trio import ActorSystem, ClusterClient, MailboxReceiveChannel
 from casty_trio.cluster import Inspector
 from casty_trio.testing import Network
 from casty_trio.workflows import Queues, Schedules
+
+if TYPE_CHECKING:
+    from mkdocs.structure.nav import Navigation
+    from mkdocs.structure.pages import Page
 
 CHANGELOG = Path(__file__).parents[1] / "CHANGELOG.md"
 MARK = "<!-- records -->"
@@ -24,6 +34,30 @@ METHODS = (
     Schedules.info,
     Network.statistics,
 )
+
+GUARANTEE_PAGES = "reference/semantics/"
+RECORD_PAGE = "reference/results/"
+API_PAGES = ("reference/api/", RECORD_PAGE)
+
+NUMBER = r"[A-Z]\d+"
+GUARANTEE = re.compile(rf"^\*\*(?P<number>{NUMBER})\. (?P<title>.+?)\.?\*\*\s*", re.MULTILINE | re.DOTALL)
+# Some products have the name of a guarantee, as in "Amazon S3" and "S3-compatible".
+MENTION = re.compile(rf"(?<!Amazon\s)(?<!AWS\s)(?<!Apple\s)(?<![\w/-]){NUMBER}(?![\w-])")
+LINK_OF_NUMBERS = re.compile(rf'<a href="(?!http)[^"]*">(?P<text>{NUMBER}(?:(?:,|\s|and|or|to)+{NUMBER})*)</a>')
+
+# The headings and fields of the API pages come from mkdocstrings, and those of the records from `section`.
+DEFINITION = re.compile(
+    r'<h\d id="(?P<anchor>[^"]+)"[^>]*>(?P<title>\w*)'
+    r"|<b><code>(?:<span[^>]*>)?(?P<field>\w+)<"
+    r"|<li><code>(?P<record_field>\w+)</code>:"
+)
+# Arguments may follow the name, as in `Behaviors.stopped()` and `Entity[...]`.
+NAME_IN_CODE = re.compile(r"<code>(?P<name>@?[\w.]+)(?:[(\[][^<]*)?</code>")
+# In these phrases, a public name stands for a class of another project.
+FOREIGN_NAMES = ("<code>Lease</code> of <code>coordination.k8s.io</code>",)
+
+# The classes of the checkbox that opens a group with the title "Guides".
+CLOSED_GUIDES = re.compile(r'md-toggle (?="[^>]*"\s*>\s*<label[^>]*>\s*<span class="md-ellipsis">\s*Guides\s*<)')
 
 
 def records_in(annotations: Iterable[object]) -> set[type]:
@@ -44,8 +78,122 @@ def section(record: type) -> str:
     return f"## {record.__name__}\n\n{summary}\n\n```text\n{fields}\n```\n\n{attributes}\n"
 
 
+def add_guarantee_headings(markdown: str) -> str:
+    """Turn the bold number and title of each guarantee into a heading, whose anchor is the number."""
+
+    def heading(guarantee: re.Match[str]) -> str:
+        is_in_section = "\n## " in markdown[: guarantee.start()]
+        level = "###" if is_in_section else "##"
+        number = guarantee["number"]
+        title = " ".join(guarantee["title"].split())
+        return f"{level} {number}. {title} {{ #{number} .guarantee }}\n\n"
+
+    return GUARANTEE.sub(heading, markdown)
+
+
+def find_guarantees(pages: dict[str, str]) -> dict[str, str]:
+    """Return the URL of each guarantee by its number. `pages` has the HTML of each page by its URL."""
+    return {
+        number: f"{url}#{number}"
+        for url, html in pages.items()
+        if url.startswith(GUARANTEE_PAGES)
+        for number in re.findall(rf'<h\d [^>]*id="({NUMBER})"', html)
+    }
+
+
+def find_definitions(pages: dict[str, str]) -> Iterator[tuple[str, str]]:
+    """Yield the full name and the URL of each class, function, member and parameter that the API pages document."""
+    for url, html in pages.items():
+        if not url.startswith(API_PAGES):
+            continue
+
+        owner = anchor = ""
+        for found in DEFINITION.finditer(html):
+            if not found["anchor"]:
+                # A field or parameter has no anchor, so its link leads to the heading above it.
+                yield f"{owner}.{found['field'] or found['record_field']}", f"{url}#{anchor}"
+            elif found["anchor"].startswith("casty_trio."):
+                owner = anchor = found["anchor"]
+                yield owner, f"{url}#{anchor}"
+            elif url == RECORD_PAGE and found[0].startswith("<h2"):
+                owner, anchor = found["title"], found["anchor"]
+                yield owner, f"{url}#{anchor}"
+
+
+def find_names(pages: dict[str, str]) -> dict[str, str]:
+    """Return the URL of each documented name, under each spelling that has only one meaning."""
+    definitions = dict(find_definitions(pages))
+    meanings = defaultdict[str, set[str | None]](set)
+    for name, url in definitions.items():
+        parts = name.split(".")
+        for start in range(len(parts)):
+            # Without its owner, a member or parameter gets no link. But it counts as a meaning, so that a bare `job`
+            # does not lead to the function `casty_trio.job`.
+            lacks_owner = ".".join(parts[:start]) in definitions
+            meanings[".".join(parts[start:])].add(None if lacks_owner else url)
+
+    names = {}
+    for spelling, (url, *others) in meanings.items():
+        if url and not others:
+            names[spelling] = url
+    return names
+
+
+def replace_outside(skipped_tags: str, pattern: re.Pattern[str], replace: Callable[[re.Match[str]], str], html: str) -> str:
+    """Replace the matches of a pattern, except in attributes and in the elements that the regex `skipped_tags` names."""
+    skipped = rf"<(?P<tag>{skipped_tags})\b(?s:.*?)</(?P=tag)>|<\w+\s[^>]*>"
+    return re.sub(f"(?P<skipped>{skipped})|{pattern.pattern}", lambda found: found["skipped"] or replace(found), html)
+
+
+def link(html: str, target: str, page_url: str) -> str:
+    target_page, _, anchor = target.partition("#")
+    path = posixpath.relpath(f"/{target_page}", f"/{page_url}")
+    return f'<a href="{path}/#{anchor}">{html}</a>'
+
+
+def link_guarantees(html: str, page_url: str, guarantees: dict[str, str]) -> str:
+    """Link each number of a guarantee, also where the author has linked the number to a whole page."""
+
+    def remove_link(found: re.Match[str]) -> str:
+        if all(number in guarantees for number in re.findall(NUMBER, found["text"])):
+            return found["text"]
+        return found[0]
+
+    def add_link(found: re.Match[str]) -> str:
+        number = found[0]
+        if number not in guarantees:
+            return number
+        return link(number, guarantees[number], page_url)
+
+    html = LINK_OF_NUMBERS.sub(remove_link, html)
+    return replace_outside(r"a|code|pre|svg|h\d", MENTION, add_link, html)
+
+
+def link_names(html: str, page_url: str, names: dict[str, str]) -> str:
+    """Link each piece of inline code that is a documented name."""
+
+    def add_link(code: re.Match[str]) -> str:
+        # A decorator such as `@job` means the function, although a bare `job` is ambiguous.
+        name = code["name"].replace("@", "casty_trio.")
+        if name not in names or html.startswith(FOREIGN_NAMES, code.start()):
+            return code[0]
+        return link(code[0], names[name], page_url)
+
+    # mkdocstrings puts the name of a parameter into <b>.
+    return replace_outside(r"a|b|pre|h\d", NAME_IN_CODE, add_link, html)
+
+
+@lru_cache(maxsize=1)
+def find_targets(nav: Navigation) -> tuple[dict[str, str], dict[str, str]]:
+    """Return the URLs of the guarantees and of the names. Each build has a new `nav`, so it searches the pages once."""
+    pages = {page.url: page.content or "" for page in nav.pages}
+    return find_guarantees(pages), find_names(pages)
+
+
 def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
-    """Fill reference/changelog.md with CHANGELOG.md, and reference/results.md with the fields of the records."""
+    """Fill the changelog and the page of the records, and give the guarantees their headings."""
+    if page.url.startswith(GUARANTEE_PAGES):
+        return add_guarantee_headings(markdown)
     if page.file.src_uri == "reference/changelog.md":
         # The links of the file start at the root of the repository, and those of the page in docs/reference/.
         return CHANGELOG.read_text(encoding="utf-8").replace("](docs/", "](../")
@@ -55,6 +203,18 @@ def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
     return markdown.replace(MARK, "\n".join(sorted(section(each) for each in records if "._" in each.__module__)))
 
 
+def on_page_context(_context: object, page: Page, nav: Navigation, **_: object) -> None:
+    """Add the links. By now, MkDocs has converted all pages and docstrings to HTML, so all anchors are known."""
+    guarantees, names = find_targets(nav)
+    page.content = link_guarantees(page.content or "", page.url, guarantees)
+    if page.url.startswith(API_PAGES):
+        page.content = link_names(page.content, page.url, names)
+
+
 def on_post_page(output: str, **_: object) -> str:
-    """Remove the private paths from the tooltips of annotations, where mkdocstrings shows the place of the definition."""
+    """Open the guides in the sidebar, and remove private paths from the tooltips."""
+    # The theme can open only all groups or none. This class opens a group on wide screens, and leaves the drawer as it is.
+    output = CLOSED_GUIDES.sub("md-toggle md-toggle--indeterminate", output)
+
+    # In the tooltip of an annotation, mkdocstrings shows the place of the definition.
     return re.sub(r'title="[^"]*"', lambda title: re.sub(r"casty_trio[\w.]*?\._[a-z][\w.]*\.", "", title[0]), output)
