@@ -156,3 +156,22 @@ def test_log_is_empty_if_all_actors_stop_in_time(loop_name: str, caplog: pytest.
 
     run(main, loop_name)
     assert not busy_logs(caplog)
+
+
+def test_wait_in_the_code_of_the_library_is_logged_after_two_seconds(
+    loop_name: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    """L3. The handler returns the coroutine of an ask, so its wait has no line of the program."""
+
+    async def main() -> None:
+        async with ActorSystem() as system:
+            silent = system.spawn(Behaviors.receive(lambda ctx, message: None))
+
+            def ask(ctx: Ctx, message: None) -> Any:
+                return system.ask(silent, lambda reply_to: reply_to, timeout=3)
+
+            system.spawn(Behaviors.receive(ask), "actor").tell(None)
+            await anyio.sleep(0.1)
+
+    run(main, loop_name)
+    assert busy_logs(caplog)[0].endswith("still busy 2 s after the actors were told to stop: /actor at a line of casty_trio")

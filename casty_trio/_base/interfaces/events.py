@@ -53,7 +53,7 @@ class StateRecoveryFailed(Event, frozen=True):
 
 
 class StoreUnavailable(Event, frozen=True):
-    """The store of the system has failed. Durable actors wait for it."""
+    """The store of the system has failed. Durable actors, jobs and workflows wait for it."""
 
     reason: str
 

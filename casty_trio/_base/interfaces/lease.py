@@ -14,6 +14,7 @@ class Lease(ABC):
 
     A lease must expire, or it would stay with a crashed holder forever. Let it expire later than
     ``SingletonSettings.lease_lost_after`` plus two seconds, so that the actor of the previous holder has stopped before.
+    The tasks of a durable actor that waits for a commit can run ``ActorSettings.grace`` longer, so add that time for them.
     Calls may be cancelled; then it does not matter whether they have taken effect.
 
     Attributes:

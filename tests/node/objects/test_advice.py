@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
@@ -11,7 +12,7 @@ import pytest
 
 from casty_trio import Actor, Behavior, Behaviors, Call, reentrant
 from casty_trio.errors import AskError, CastyError
-from casty_trio.testing import Simulation, simulate
+from casty_trio.testing import Conditions, Simulation, simulate
 from tests.actors.objects.desks import Desk, read
 from tests.node.objects.places import supervised_desk
 from tests.node.objects.test_other_processes import client_of
@@ -63,3 +64,37 @@ def test_exit_with_many_open_streams_warns_once_for_each_type(caplog: pytest.Log
 
     simulate(scenario, seed=1)
     assert sorted(text.split("/")[1] for text in caplog.messages if "its work was cancelled" in text) == ["desks", "tables"]
+
+
+class Prices(Actor):
+    @reentrant
+    async def follow(self) -> AsyncIterator[int]:
+        while True:
+            yield 1
+
+
+def test_late_confirmation_of_a_stream_item_is_not_called_a_dropped_tell(caplog: pytest.LogCaptureFixture) -> None:
+    """The client confirms an item after the node has stopped the stream."""
+
+    async def scenario(sim: Simulation) -> None:
+        sim.network.set_conditions(Conditions(delay=(0.001, 0.002)))
+
+        async def run_node() -> None:
+            async with node(sim, "a") as a:
+                a.spawn(Behaviors.sharded(Prices))
+                await anyio.sleep(1.2)
+
+        async with anyio.create_task_group() as nursery:
+            nursery.start_soon(run_node)
+            await anyio.sleep(1)
+            async with client_of(sim) as client:
+                with suppress(CastyError):
+                    async with client.stream(client.proxy(Prices, "gold").follow) as prices:
+                        async for _ in prices:
+                            await anyio.sleep(0.001)
+
+    caplog.set_level(logging.DEBUG, "casty_trio")
+    for seed in range(4):
+        simulate(scenario, seed)
+    assert "/ is not exposed to clients" in caplog.text  # in the line about the dead letter
+    assert "a tell of a client is dropped" not in caplog.text

@@ -1,5 +1,6 @@
 """The errors and log lines about jobs give advice that works."""
 
+from collections.abc import Callable
 from contextlib import closing
 from socket import socket
 from typing import Annotated, Any
@@ -7,6 +8,7 @@ from typing import Annotated, Any
 import anyio
 import pytest
 from fastapi import Depends
+from typing_extensions import TypeAliasType
 
 from casty_trio import Actor, Behaviors, ClusteredActorSystem, Entity, Queue, Workflow, current_workflow, job, step
 from casty_trio._cli.node.programs import _serve_all
@@ -62,13 +64,20 @@ async def test_plain_job_calls_an_entity_as_its_error_advises() -> None:
         assert await (await system.job(export).start(True)).result() == 100
 
 
-async def test_job_with_a_dependency_of_fastapi_is_advised_to_open_it() -> None:
-    @job
-    def send(connection: Annotated[socket, Depends(socket)]) -> None: ...
+Connection = Annotated[socket, Depends(socket)]
+LazyConnection = TypeAliasType("LazyConnection", Annotated[socket, Depends(socket)])  # as from the `type` statement
 
+
+def with_annotation(connection: Annotated[socket, Depends(socket)]) -> None: ...
+def with_postponed_alias(connection: "Connection") -> None: ...
+def with_lazy_alias(connection: LazyConnection) -> None: ...
+
+
+@pytest.mark.parametrize("function", [with_annotation, with_postponed_alias, with_lazy_alias])
+async def test_job_with_a_dependency_of_fastapi_is_advised_to_open_it(function: Callable[[socket], None]) -> None:
     async with TestSystem() as system:
         with pytest.raises(UnsupportedTypeError, match=r"Depends does not work in a job.*open the resource in the job"):
-            system.serve(send)
+            system.serve(job(function))
 
 
 async def test_plain_class_gets_no_advice_for_other_situations() -> None:

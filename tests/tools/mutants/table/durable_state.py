@@ -44,6 +44,24 @@ MUTANTS = [
         ("BatchQueue.failed", "isinstance(error, RefusalError)", "True"),
     ),
     mutant(
+        "D5-memory",
+        "each ask starts an entity in a long outage",
+        "durable/engine/test_long_outage.py::test_ask_starts_no_further_entity_until_the_store_is_back",
+        ("EntityChildren._outage_error", "persistence.refusal_of_new_entity(slot)", "None"),
+    ),
+    mutant(
+        "D5-short",
+        "a short outage refuses asks",
+        "durable/engine/test_long_outage.py::test_other_ask_waits_for_the_store",
+        ("PersistenceService.refusal_of_new_entity", "self.calls.unavailable_for < LONG_OUTAGE", "False"),
+    ),
+    mutant(
+        "D5-nested",
+        "a long outage refuses the asks of actors",
+        "durable/engine/test_long_outage.py::test_tell_and_send_and_ask_of_an_actor_wait_for_the_store",
+        ("PersistenceService.refusal_of_new_entity", "slot.is_nested", "False"),
+    ),
+    mutant(
         "D5-commit",
         "the shards of a node that has lost the store wait for their commits",
         "durable/engine/test_lost_store.py::test_ask_whose_commit_has_failed_takes_effect_once_at_the_new_owner",

@@ -1,0 +1,134 @@
+"""D5: in a long outage of the store, asks start only a limited number of entities. The tests lower that limit to three."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any
+
+import anyio
+import pytest
+
+from casty_trio import ActorRef, Behavior, Behaviors, ClusterClient, ClusteredActorSystem
+from casty_trio._durable.engine import service
+from casty_trio._stores.records import StateClaim, StoredState
+from casty_trio.errors import StoreUnavailableError
+from casty_trio.testing import Simulation, simulate
+from tests.durable.engine.accounts import Balance, FaultyStore, account_entity, deposit
+
+LIMIT = 3
+
+
+class HangingStore(FaultyStore):
+    """While it is unavailable, its claims do not fail, but get no reply."""
+
+    def _check(self) -> None:
+        pass
+
+    async def claim(self, claims: Sequence[StateClaim]) -> list[StoredState | None]:
+        if self.unavailable:
+            await self.open_gate.wait()
+        return await super().claim(claims)
+
+
+class Bank:
+    """A node with accounts, whose store becomes unavailable."""
+
+    def __init__(self, sim: Simulation, store: FaultyStore) -> None:
+        self.sim = sim
+        self.store = store
+        self.node = ClusteredActorSystem("bank", "n1", 1, env=sim.env("n1"), store=store, insecure=True)
+
+    def account(self, name: str) -> ActorRef[Any]:
+        return self.node.entity_ref("account", name)
+
+    async def start_outage(self, *, waiting: int, seconds: float) -> None:
+        """Let ``waiting`` entities wait for their state for ``seconds``."""
+        self.store.unavailable = True
+        self.store.open_gate = anyio.Event()
+        for number in range(waiting):
+            self.account(str(number)).tell(deposit(1)(self.node.dead_letters))
+        await anyio.sleep(seconds)
+
+    async def end_outage(self, delay: float = 0.0) -> None:
+        await anyio.sleep(delay)
+        self.store.unavailable = False
+        self.store.open_gate.set()
+
+
+@pytest.fixture(autouse=True)
+def low_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(service, "MAX_LOADING", LIMIT)
+
+
+def run(body: Callable[[Bank], Awaitable[None]], new_store: Callable[[], FaultyStore] = FaultyStore) -> None:
+    async def scenario(sim: Simulation) -> None:
+        bank = Bank(sim, new_store())
+        async with bank.node as node:
+            node.spawn(Behaviors.sharded(account_entity, num_shards=1), "account")
+            await node.ask(bank.account("ann"), deposit(1))
+            await body(bank)
+
+    simulate(scenario, 1)
+
+
+@pytest.mark.parametrize("new_store", [FaultyStore, HangingStore])
+def test_ask_starts_no_further_entity_until_the_store_is_back(new_store: Callable[[], FaultyStore]) -> None:
+    async def body(bank: Bank) -> None:
+        await bank.start_outage(waiting=LIMIT, seconds=11)
+        with anyio.fail_after(0.1), pytest.raises(StoreUnavailableError, match="3 actors of this node wait for the store"):
+            await bank.node.ask(bank.account("bob"), deposit(1))
+        assert bank.node.report().type("account").running == LIMIT + 1
+
+        await bank.end_outage()
+        await anyio.sleep(1)
+        assert await bank.node.ask(bank.account("bob"), deposit(2)) == 2
+
+    run(body, new_store)
+
+
+@pytest.mark.parametrize(
+    ("waiting", "seconds", "timeout"),
+    [(LIMIT, 9, 5), (LIMIT - 1, 11, 5), (LIMIT, 11, 61)],
+    ids=["short outage", "few entities", "long timeout"],
+)
+def test_other_ask_waits_for_the_store(waiting: int, seconds: float, timeout: float) -> None:
+    async def body(bank: Bank) -> None:
+        await bank.start_outage(waiting=waiting, seconds=seconds)
+        async with anyio.create_task_group() as nursery:
+            nursery.start_soon(bank.end_outage, 2)
+            assert await bank.node.ask(bank.account("bob"), deposit(1), timeout=timeout) == 1
+
+    run(body)
+
+
+def test_tell_and_send_and_ask_of_an_actor_wait_for_the_store() -> None:
+    async def body(bank: Bank) -> None:
+        async def pay(ctx: object, name: str) -> None:
+            await bank.node.ask(bank.account(name), deposit(1))
+
+        await bank.start_outage(waiting=LIMIT, seconds=11)
+        bank.account("told").tell(deposit(1)(bank.node.dead_letters))
+        bank.node.spawn(Behaviors.receive(pay)).tell("asked")
+        async with ClusterClient([("n1", 1)], "bank", env=bank.sim.env("client")) as client:
+            reply_to = client.spawn(Behaviors.receive(lambda ctx, balance: None))
+            await client.entity_ref("account", "sent").send(deposit(1)(reply_to))
+            await bank.end_outage(1)
+
+        await anyio.sleep(1)
+        for name in ("told", "asked", "sent"):
+            assert await bank.node.ask(bank.account(name), Balance) == 1
+
+    run(body)
+
+
+def test_entity_that_is_not_durable_still_starts() -> None:
+    def echo(entity_id: str) -> Behavior[ActorRef[str]]:
+        return Behaviors.receive(lambda ctx, reply_to: reply_to.tell(entity_id))
+
+    async def body(bank: Bank) -> None:
+        bank.node.spawn(Behaviors.sharded(echo, num_shards=1), "echo")
+        await bank.start_outage(waiting=LIMIT, seconds=11)
+        assert await bank.node.ask(bank.node.entity_ref("echo", "bob"), lambda reply_to: reply_to) == "bob"
+        await bank.end_outage()
+
+    run(body)
