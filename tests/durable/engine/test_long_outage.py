@@ -73,6 +73,8 @@ def run(body: Callable[[Bank], Awaitable[None]], new_store: Callable[[], FaultyS
 
 @pytest.mark.parametrize("new_store", [FaultyStore, HangingStore])
 def test_ask_starts_no_further_entity_until_the_store_is_back(new_store: Callable[[], FaultyStore]) -> None:
+    """D5."""
+
     async def body(bank: Bank) -> None:
         await bank.start_outage(waiting=LIMIT, seconds=11)
         with anyio.fail_after(0.1), pytest.raises(StoreUnavailableError, match="3 actors of this node wait for the store"):
@@ -92,6 +94,8 @@ def test_ask_starts_no_further_entity_until_the_store_is_back(new_store: Callabl
     ids=["short outage", "few entities", "long timeout"],
 )
 def test_other_ask_waits_for_the_store(waiting: int, seconds: float, timeout: float) -> None:
+    """D5."""
+
     async def body(bank: Bank) -> None:
         await bank.start_outage(waiting=waiting, seconds=seconds)
         async with anyio.create_task_group() as nursery:
@@ -102,6 +106,8 @@ def test_other_ask_waits_for_the_store(waiting: int, seconds: float, timeout: fl
 
 
 def test_tell_and_send_and_ask_of_an_actor_wait_for_the_store() -> None:
+    """D5."""
+
     async def body(bank: Bank) -> None:
         async def pay(ctx: object, name: str) -> None:
             await bank.node.ask(bank.account(name), deposit(1))
@@ -132,3 +138,26 @@ def test_entity_that_is_not_durable_still_starts() -> None:
         await bank.end_outage()
 
     run(body)
+
+
+class SlowStore(FaultyStore):
+    async def claim(self, claims: Sequence[StateClaim]) -> list[StoredState | None]:
+        await anyio.sleep(0.3)
+        return await super().claim(claims)
+
+
+def test_ask_is_not_refused_while_the_returned_store_loads_the_waiting_entities() -> None:
+    """Another kind of call has failed, too, and is not repeated."""
+
+    async def body(bank: Bank) -> None:
+        await bank.start_outage(waiting=50, seconds=11)
+        calls = bank.node._runtime.persistence.calls  # type: ignore[union-attr]  # the node has a store
+        with pytest.raises(StoreUnavailableError):
+            await calls.attempt("other", bank.store.open)
+
+        await bank.end_outage()
+        await anyio.sleep(1)
+        assert bank.node.report().store.loading > LIMIT  # type: ignore[union-attr]  # as above
+        assert await bank.node.ask(bank.account("bob"), deposit(1)) == 1
+
+    run(body, SlowStore)

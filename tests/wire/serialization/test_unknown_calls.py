@@ -48,10 +48,10 @@ def error_for(name: str) -> str:
 )
 def test_call_from_another_version_of_the_class_names_the_method(name: str, method: str) -> None:
     error = error_for(name)
-    assert f"Player.{method} does not exist here, or is another kind of method" in error
+    assert f"Player.{method} does not exist here, or is a generator on one side only" in error
     assert "@message" not in error
 
 
-@pytest.mark.parametrize("name", [f"{PLAYER}.Move", f"{PLAYER}", f"{__name__}:Referee.count"])
+@pytest.mark.parametrize("name", [f"{PLAYER}.Move", f"{PLAYER}.Renamed", f"{PLAYER}", f"{__name__}:Referee.count"])
 def test_unregistered_class_gets_the_advice_to_register_it(name: str) -> None:
     assert "@message" in error_for(name)
