@@ -57,7 +57,7 @@ async def start_sensors(system: ActorSystem, new_sensor: Callable[[], Behavior[A
         await anyio.sleep(0.2)
 
 
-@pytest.mark.parametrize("new_sensor", [partial(Behaviors.of, Sensor), sensor], ids=["class", "behaviour"])
+@pytest.mark.parametrize("new_sensor", [lambda action: Behaviors.of(Sensor, action), sensor], ids=["class", "behaviour"])
 @pytest.mark.trio
 @pytest.mark.usefixtures("autojump_clock")
 async def test_timer_that_calls_a_stopped_actor_at_the_end_is_a_warning(

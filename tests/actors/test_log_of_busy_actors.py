@@ -9,7 +9,7 @@ import anyio
 import pytest
 from trio.testing import MockClock
 
-from casty_trio import Actor, ActorContext, ActorSystem, Behaviors, resource
+from casty_trio import Actor, ActorContext, ActorRef, ActorSystem, Behaviors, resource
 from casty_trio._stores.records import StateClaim, StoredState
 from casty_trio.settings import ActorSettings
 from casty_trio.stores import MemoryStore
@@ -165,7 +165,7 @@ def test_wait_in_the_code_of_the_library_is_logged_after_two_seconds(
 
     async def main() -> None:
         async with ActorSystem() as system:
-            silent = system.spawn(Behaviors.receive(lambda ctx, message: None))
+            silent: ActorRef[Any] = system.spawn(Behaviors.receive(lambda ctx, message: None))
 
             def ask(ctx: Ctx, message: None) -> Any:
                 return system.ask(silent, lambda reply_to: reply_to, timeout=3)

@@ -116,7 +116,7 @@ def test_tell_and_send_and_ask_of_an_actor_wait_for_the_store() -> None:
         bank.account("told").tell(deposit(1)(bank.node.dead_letters))
         bank.node.spawn(Behaviors.receive(pay)).tell("asked")
         async with ClusterClient([("n1", 1)], "bank", env=bank.sim.env("client")) as client:
-            reply_to = client.spawn(Behaviors.receive(lambda ctx, balance: None))
+            reply_to: ActorRef[int] = client.spawn(Behaviors.receive(lambda ctx, balance: None))
             await client.entity_ref("account", "sent").send(deposit(1)(reply_to))
             await bank.end_outage(1)
 
