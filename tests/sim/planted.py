@@ -1,6 +1,6 @@
 """Plants known bugs, and checks that the simulation finds each of them.
 
-    python -m tests.sim.planted                        (runs seeds from 0 until each bug is found; about two minutes)
+    python -m tests.sim.planted                        (runs seeds from 0 until each bug is found; about four minutes)
     python -m tests.sim.planted --write docs/reference/reliability.md
 
 A bug replaces one function or setting during a run. If the function no longer exists, planting the bug fails. Each bug
@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar
-from unittest.mock import patch
+from unittest.mock import AsyncMock, patch
 
 from msgspec.structs import replace
 
@@ -27,12 +27,17 @@ from casty_trio._cluster.membership import failure_detector, membership_view
 from casty_trio._cluster.membership.bootstrap import Bootstrap
 from casty_trio._cluster.membership.gossip import Gossip
 from casty_trio._cluster.membership.membership_view import MembershipView, Observation, SeenView
+from casty_trio._cluster.sharding.entities.local_entities import EntityChildren
 from casty_trio._cluster.sharding.region_assignments import RegionAssignments
+from casty_trio._durable.engine.events import retention
+from casty_trio._durable.engine.recovery import StateRecovery
 from tests.helpers.fault_plans.observer import InvariantError
 from tests.helpers.fault_plans.plan import Swarm
 from tests.helpers.fault_plans.runner import run_plan
 from tests.helpers.run_results import silence
 from tests.sim.clustered import clustered_with_crashes
+from tests.sim.options.choices import SWARM
+from tests.sim.options.cluster import drawn_options
 
 MAX_SEEDS: Final = 1_000
 """Maximum number of seeds that are tried for each bug."""
@@ -45,7 +50,7 @@ R = TypeVar("R", Member, Observation, SeenView)
 
 @dataclass(frozen=True)
 class Bug:
-    """One way to break the guarantees of the membership.
+    """One way to break a guarantee.
 
     Attributes:
         name: the name of the bug.
@@ -54,6 +59,7 @@ class Bug:
         invariant: the invariant that fails with this seed.
         plant: returns a context manager in which the bug exists.
         settings: further arguments of each node.
+        draws_options: whether the simulation of `tests.sim.options` has to find the bug, instead of the standard one.
     """
 
     name: str
@@ -62,13 +68,15 @@ class Bug:
     invariant: str
     plant: Callable[[], AbstractContextManager[object]] = nullcontext
     settings: Mapping[str, Any] = field(default_factory=dict)
+    draws_options: bool = False
 
     def run(self, seed: int) -> InvariantError | None:
         """Run a seed with the bug. Returns the violation, if there is one."""
-        setup = partial(clustered_with_crashes, **self.settings)
+        setup = drawn_options if self.draws_options else partial(clustered_with_crashes, **self.settings)
+        swarm = SWARM if self.draws_options else Swarm()
         try:
             with self.plant():
-                run_plan(setup, Swarm().plan(seed))
+                run_plan(setup, swarm.plan(seed))
         except InvariantError as error:
             return error
         return None
@@ -82,6 +90,27 @@ def _without(view: MembershipView, uids: Iterable[int]) -> MembershipView:
         return tuple(row for row in rows if row.uid not in gone)
 
     return replace(view, members=kept(view.members), observations=kept(view.observations), seen=kept(view.seen))
+
+
+_refuse = EntityChildren._refuse
+_load = StateRecovery._load
+
+
+def _deliver_without_shard(entities: EntityChildren, entity_id: str, message: object, slot: Any, reason: str = "") -> None:
+    """`EntityChildren._refuse`, but the messages that an actor has left in a lost shard start the next actor."""
+    if reason.startswith("its shard is not on") and not entities.stopping:
+        entities.deliver_accepted(entity_id, message, slot, has_moved=False)
+    else:
+        _refuse(entities, entity_id, message, slot, reason)
+
+
+async def _load_one_event_earlier(recovery: StateRecovery, actor: Any, state: bytes | None, revision: int) -> int:
+    has_snapshot = state is not None and actor.state.is_event_sourced
+    return await _load(recovery, actor, state, revision - 1 if has_snapshot else revision)
+
+
+def _forget_each_entity(entities: EntityChildren, entity: Any, remembering: Any) -> None:
+    remembering.stopped(entity.shard, entity.entity_id)
 
 
 PLANTED: Final = (
@@ -133,6 +162,38 @@ PLANTED: Final = (
         seed=0,
         invariant="S4 healthy start",
         plant=partial(patch.object, RegionAssignments, "is_settled", lambda self, youngest: True),
+    ),
+    Bug(
+        "second actor",
+        "a node that is down starts an actor for the messages behind a late handler",
+        seed=28,
+        invariant="S1 no start without the shard",
+        plant=partial(patch.object, EntityChildren, "_refuse", _deliver_without_shard),
+        draws_options=True,
+    ),
+    Bug(
+        "early snapshot",
+        "a start replays the last event that its snapshot already has",
+        seed=5,
+        invariant="D1 to D4, D6, D11, D13, D14 confirmed state",
+        plant=partial(patch.object, StateRecovery, "_load", _load_one_event_earlier),
+        draws_options=True,
+    ),
+    Bug(
+        "hasty retention",
+        "`event_retention` does not wait for projections",
+        seed=19,
+        invariant="D12, D13, D14 no gaps",
+        plant=partial(patch.object, retention, "list_projections", AsyncMock(return_value=())),
+        draws_options=True,
+    ),
+    Bug(
+        "forgotten entity",
+        "a remembered entity is forgotten when it moves or fails",
+        seed=8,
+        invariant="S4, S6, S10 recovery",
+        plant=partial(patch.object, EntityChildren, "_update_remembered", _forget_each_entity),
+        draws_options=True,
     ),
 )
 

@@ -138,7 +138,8 @@ class Totals:
             yield f"crash at hand-off {step} of the: {counts}"
         yield f"nodes ended: {', '.join(f'{how} {count}' for how, count in sorted(self.ends.items()))}"
         sums = {name: value for name, value in self.figures.items() if name not in MAXIMA}
-        yield f"{', '.join(f'{name} {value:g}' for name, value in sums.items())}, bytes {self.bytes}"
+        yield from (f"{name} {value:g}" for name, value in sorted(sums.items()))
+        yield f"bytes {self.bytes}"
         for name in MAXIMA:
             if name in self.figures:
                 yield f"worst {name} after the last fault: {self.figures[name]:.1f} s"
@@ -169,6 +170,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
 def run_slice(options: argparse.Namespace) -> int:
     """Run the seeds that are missing in the results until the time is over."""
     setup, swarm, total = import_object(options.program), import_object(options.swarm), Totals()
+    for assignment in options.set:
+        name, _, value = assignment.partition("=")
+        swarm = swarm.with_option(name, value)
+
     lines = read(options.results)
     for line in lines:
         total.add(line)
@@ -192,9 +197,11 @@ def run_slice(options: argparse.Namespace) -> int:
 
 
 def exit_status(total: Totals, swarm: Swarm, enough: int) -> int:
-    """The exit status of the process. With few seeds, not every kind of fault is required."""
+    """The exit status of the process. With few seeds, not every kind of fault and not every figure is required."""
     problems = [f"seed {seed} failed" for seed in total.failed]
-    problems += [f"no {kind} took place" for kind in total.missing_faults(swarm)] if total.seeds >= enough else []
+    if total.seeds >= enough:
+        problems += [f"no {kind} took place" for kind in total.missing_faults(swarm)]
+        problems += [f"nothing was counted for {name!r}" for name in swarm.required_figures() if not total.figures.get(name)]
     problems += (
         [f"no {kind} took place" for kind in total.missing_hand_off_crashes]
         if total.seeds >= HAND_OFF_FACTOR * enough
@@ -214,6 +221,7 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument("--results", type=Path, help="file to which lines are added; the next run continues from it")
     parser.add_argument("--program", default=DEFAULT_PROGRAM, metavar="MODULE:FUNCTION", help="the setup of what is tested")
     parser.add_argument("--swarm", default="tests.sim.swarm:SWARM", metavar="MODULE:NAME", help="generates the plans")
+    parser.add_argument("--set", action="append", default=[], metavar="OPTION=VALUE", help="fixes an option that is drawn")
     parser.add_argument("--failures", type=int, default=5, help="number of failures after which the run stops")
     parser.add_argument("--update-docs", action="store_true", help=f"write the table into {PAGE.name}")
     parser.add_argument("--enough", type=int, default=20, help="number of seeds from which each kind of fault is required")

@@ -7,7 +7,7 @@ combination of faults, not only in their times.
 from __future__ import annotations
 
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
@@ -220,6 +220,14 @@ class Swarm:
         while (now := round(now + rng.expovariate(1 / pace), 2)) < length:
             steps.append(MAKERS[rng.choice(kinds)](draw, now))
         return Plan(seed, nodes, tuple(steps), length, self.calm, _draw_knobs(rng))
+
+    def with_option(self, name: str, text: str) -> Swarm:
+        """Return a swarm whose plans all have the value ``text`` for an option. Only subclasses draw options."""
+        raise SystemExit(f"this swarm draws no options, so it cannot set {name}={text}")
+
+    def required_figures(self) -> Iterable[str]:
+        """The figures that must be above 0 in the totals of a long run."""
+        return ()
 
 
 def _draw_knobs(rng: random.Random) -> Knobs:

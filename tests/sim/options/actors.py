@@ -1,0 +1,276 @@
+"""The behaviours and classes of the simulation, and how the options become their keywords."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final
+
+import trio
+
+from casty_trio import (
+    Actor,
+    ActorContext,
+    AllForOneStrategy,
+    Backoff,
+    Behavior,
+    Behaviors,
+    Directive,
+    Entity,
+    Mailbox,
+    OneForOneStrategy,
+    Passivation,
+    PersistedEvent,
+    SnapshotEvery,
+)
+from casty_trio.cluster import RendezvousHash, daemon_id
+from tests.sim.options.actor_type import OUTSIDER, WORKERS, Added, Command, Ledger
+
+if TYPE_CHECKING:
+    from casty_trio.leases import Lease
+    from tests.helpers.fault_plans.observer import Life
+    from tests.sim.options.workload import Workload
+
+LAG: Final = 20.0
+"""Seconds for which a projection hangs before some of its failures. The retention waits ten seconds anyway."""
+
+STRATEGIES: Final = {
+    "one": OneForOneStrategy(max_restarts=3),
+    "all": AllForOneStrategy(max_restarts=3),
+    "stop all": AllForOneStrategy(decider=lambda _: Directive.stop),
+}
+
+
+class PlannedError(Exception):
+    """The load has asked a handler to fail."""
+
+
+@dataclass(frozen=True)
+class Parcel:
+    """A command in a message of the program's own, for ``extract_message``."""
+
+    entity_id: str
+    command: Command
+
+
+class Worker(Actor):
+    def __init__(self, actors: Actors) -> None:
+        self._actors = actors
+
+    async def run(self, command: Command) -> Ledger:
+        await self._actors.work(command.entity_id, command)
+        if command.action == "quit" and self._actors.options.quits == "stop":
+            self.ctx.stop(self)
+        elif command.action == "quit":
+            self.ctx.passivate()
+        return Ledger()
+
+
+class Book(Entity[Ledger]):
+    """The base class of the entities. Each type gets a subclass with its options."""
+
+    def __init__(self, actors: Actors) -> None:
+        self._actors = actors
+
+    async def run(self, command: Command) -> Ledger:
+        reply = self._actors.reply_to(command, self.state)
+        if command.action == "delete":
+            self.ctx.delete()
+        elif reply != self.state:
+            self.state = reply
+            if self._actors.options.has_events:
+                self.ctx.emit(Added(self._actors.name, command.number))
+
+        await self._actors.work(self.ctx.id, command)
+        self._actors.on_success(self.ctx.id, command, reply)
+        return reply
+
+
+def entity_keywords(workload: Workload) -> dict[str, Any]:
+    """The keywords for a subclass of `Book`."""
+    options = workload.type.options
+    own = {"name": workload.type.name, "timeout": min(options.handler_timeout, 30.0), "pipelined": options.pipelined}
+    return own | shared_keywords(workload) | sharded_keywords(workload)
+
+
+def shared_keywords(workload: Workload) -> dict[str, Any]:
+    """The keywords that sharded types, daemons and entity classes have in common."""
+    options = workload.type.options
+    overflow: Any = options.overflow
+    return {
+        "role": options.role,
+        "allocation": RendezvousHash() if options.is_set("allocation") else None,
+        "mailbox": Mailbox(options.capacity, overflow, options.max_bytes) if options.is_bounded else None,
+    }
+
+
+def sharded_keywords(workload: Workload) -> dict[str, Any]:
+    """The keywords that sharded types and entity classes have, but daemons do not."""
+    options = workload.type.options
+    passivation = Passivation(options.idle, options.limit)
+    return {"num_shards": options.num_shards, "passivation": passivation, "event_retention": options.event_retention}
+
+
+class Actors:
+    """Creates the actors of one type on one run of a node, and has their handlers."""
+
+    def __init__(self, workload: Workload, life: Life) -> None:
+        self.name = workload.type.name
+        self.options = workload.type.options
+        self._workload = workload
+        self._life = life
+        self._version = workload.rng.randint(1, 2) if self.options.snapshot_versions else 1
+
+    # --- Behaviours to spawn ------------------------------------------------------------------------------------------
+
+    def type_behavior(self, lease: Lease | None) -> Behavior[Any]:
+        """Return the behaviour of the whole type."""
+        options = self.options
+        stop_message = Command("stop") if options.stop_message else None
+        if not options.has_shards:
+            return Behaviors.singleton(self.actor(""), role=options.role, stop_message=stop_message, lease=lease)
+
+        keywords = shared_keywords(self._workload)
+        keywords |= {"stop_message": stop_message, "handler_timeout": options.handler_timeout}
+        keywords["proxy"] = options.proxy and self._life.node == OUTSIDER
+        if not options.is_sharded:
+            return Behaviors.daemons(self._daemon, WORKERS, keep_alive=options.keep_alive, **keywords)
+
+        keywords |= sharded_keywords(self._workload)
+        keywords["extract_entity_id"] = self._extract_id if options.extract_entity_id else None
+        keywords["extract_message"] = self._extract_command if options.extract_message else None
+        factory: Any = self.actor if options.is_behaviour or options.pool else self.actor("")
+        sharded: Behavior[Any] = Behaviors.sharded(factory, remember_entities=options.remember_entities, **keywords)
+        return sharded
+
+    def projection(self) -> Behavior[Any]:
+        options = self.options
+        tag = self.name if options.tags else None
+        backoff = Backoff(options.backoff, 5.0)
+        on_reset = self._workload.projected.has_started.set
+        return Behaviors.projection(self._project, Added, tag=tag, on_reset=on_reset, backoff=backoff, role=options.role)
+
+    def actor(self, entity_id: str) -> Behavior[Any]:
+        """Return the behaviour of one actor."""
+        options = self.options
+        inner: Behavior[Any] = self._handlers(entity_id) if options.is_behaviour else Behaviors.of(Worker, self)
+
+        def start_timer(ctx: ActorContext[Command]) -> Behavior[Command]:
+            ctx.timers.periodic("tick", 3.0, Command("tick"))
+            return inner
+
+        behavior: Behavior[Any] = Behaviors.setup(start_timer) if options.timer else inner
+        if options.strategy:
+            behavior = Behaviors.supervise(behavior, STRATEGIES[options.strategy])
+        return Behaviors.pool(behavior, options.pool) if options.pool else behavior
+
+    def _daemon(self, index: int, count: int) -> Behavior[Any]:
+        return self.actor(daemon_id(index, count))
+
+    def _handlers(self, entity_id: str) -> Behavior[Any]:
+        options = self.options
+
+        async def receive(ctx: ActorContext[Command], command: Command) -> Behavior[Command]:
+            await self.work(entity_id, command)
+            if command.reply_to is not None:
+                command.reply_to.tell(Ledger())
+            return self._next_behaviour(ctx, command)
+
+        def on_command(ctx: ActorContext[Command], state: Ledger, command: Command) -> Any:
+            return self._on_durable_command(ctx, entity_id, state, command)
+
+        if options.is_plain:
+            return Behaviors.receive(receive)
+
+        # A singleton has no id of its own.
+        keywords: dict[str, Any] = {} if entity_id else {"entity_id": self.name}
+        if not options.has_events:
+            return Behaviors.durable_state(initial_state=Ledger(), on_command=on_command, **keywords)
+
+        keywords |= {} if entity_id else {"event_retention": options.event_retention}
+        keywords["snapshot_policy"] = SnapshotEvery(options.snapshots, self._version) if options.snapshots else None
+        keywords["tags"] = tags_of if options.tags else None
+        return Behaviors.event_sourced(initial_state=Ledger(), on_command=on_command, on_event=apply_event, **keywords)
+
+    # --- Handlers -----------------------------------------------------------------------------------------------------
+
+    async def work(self, entity_id: str, command: Command) -> None:
+        """The async part of a handler or method."""
+        self._workload.on_command(self._life, entity_id, command)
+        busy = self._workload.instances.busy
+        busy[self._life, entity_id] += 1
+        self._workload.type.count_effect("pool", when=busy[self._life, entity_id] > 1)
+        try:
+            # The shield stands for the wait for a thread, which cannot be cancelled.
+            with trio.CancelScope(shield=self.options.slow_handlers == "shielded"):
+                await trio.sleep(command.seconds)
+        finally:
+            busy[self._life, entity_id] -= 1
+        if command.action == "fail":
+            raise PlannedError
+
+    def reply_to(self, command: Command, state: Ledger) -> Ledger:
+        """Return the reply of a durable actor. Unless the command deletes, that is also the next state."""
+        if command.action not in ("add", "fail", "stop"):
+            return state
+        number = command.number or next(self._workload.numbers)  # the stop message has none
+        return Ledger((*state.numbers, number))
+
+    def on_success(self, entity_id: str, command: Command, reply: Ledger) -> None:
+        """Called when a durable handler returns. Its change may be stored from now on."""
+        self._workload.confirmed.may_store(entity_id, command, reply)
+
+    def _on_durable_command(self, ctx: ActorContext[Command], entity_id: str, state: Ledger, command: Command) -> Any:
+        self._workload.on_command(self._life, entity_id, command)
+        if command.action == "stop" and not self.options.has_shards:
+            return Behaviors.stopped()
+
+        reply = self.reply_to(command, state)
+        if command.reply_to is not None:
+            command.reply_to.tell(reply)
+        if command.action == "fail":
+            raise PlannedError
+
+        self.on_success(entity_id, command, reply)
+        match command.action:
+            case "delete":
+                return Behaviors.deleted(events=self.options.deletions == "events")
+            case "stop":
+                ctx.passivate()
+            case "read" | "quit" | "tick":
+                return self._next_behaviour(ctx, command)
+        return Behaviors.persisted([Added(self.name, reply.numbers[-1])]) if self.options.has_events else reply
+
+    def _next_behaviour(self, ctx: ActorContext[Command], command: Command) -> Behavior[Command]:
+        if command.action == "stop" or (command.action == "quit" and self.options.quits == "stop"):
+            return Behaviors.stopped()
+        if command.action == "quit":
+            ctx.passivate()
+        return Behaviors.same()
+
+    async def _project(self, stored: PersistedEvent[Added]) -> None:
+        if stored.event.type_name != self.name:
+            return
+
+        # Now and then, the projection fails, or lags for so long that the retention and deletions have to wait for it.
+        chance = self._workload.rng.random() if self._workload.is_loading else 1.0
+        await trio.sleep(LAG if chance < 0.03 else 0.01)
+        if chance < 0.08:
+            self._workload.type.count_effect("backoff")
+            raise PlannedError
+        self._workload.projected.handled(stored)
+
+    def _extract_id(self, message: Command | Parcel) -> str:
+        self._workload.type.count_effect("extract_entity_id")
+        return message.entity_id
+
+    def _extract_command(self, parcel: Parcel) -> Command:
+        self._workload.type.count_effect("extract_message")
+        return parcel.command
+
+
+def apply_event(state: Ledger, event: Added) -> Ledger:
+    return Ledger((*state.numbers, event.number))
+
+
+def tags_of(event: Added) -> list[str]:
+    return [event.type_name] if event.number % 3 else []

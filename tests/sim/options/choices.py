@@ -1,0 +1,222 @@
+"""The options that a seed draws for each of its types of actors, and the plans that contain them.
+
+To add an option, add a field to `Options`, use it in `actors`, and call `ActorType.count_effect` where it has its effect.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field, fields, replace
+from math import inf
+from typing import Any, Final, Literal
+
+from tests.helpers.fault_plans.faults import Isolate
+from tests.helpers.fault_plans.plan import FORMING, Plan
+from tests.sim.stored_members import StoreSwarm
+
+TYPES: Final = ("red", "green", "blue")
+"""The names of the types of actors in each cluster."""
+
+OF_THE_CLUSTER: Final = ("store", "on_downed", "required_quorum")
+"""The options that all types of a seed have in common."""
+
+KINDS: Final = tuple(
+    f"{placement} {state} {style}"
+    for placement in ("sharded", "singleton", "daemons")
+    for state in ("plain", "durable", "event-sourced")
+    for style in ("behaviour", "class")
+    if style == "behaviour" or state == "plain" or placement == "sharded"  # an `Entity` is always sharded
+)
+
+
+def option(effect: str, *values: Any, needs: Callable[[Options], object] = lambda options: True) -> Any:
+    """Declare a field of `Options`.
+
+    Parameters:
+        effect: what the totals count, to show that the option has made a difference.
+        values: the values to draw from. The first one is the default, and a repeated one is more likely.
+        needs: whether the option fits the fields before it. If not, it has its default.
+    """
+    return field(default=values[0], metadata={"effect": effect, "values": values, "needs": needs})
+
+
+@dataclass(frozen=True)
+class Options:
+    """The options of one type of actors, and of its load. Most have the name of a keyword of casty_trio."""
+
+    store: bool = option("calls confirmed", False, True, True, True)
+    on_downed: str = option("nodes that joined again", "raise", "rejoin", "rejoin")
+    required_quorum: int | None = option("starts in a formed cluster", None, None, 2)
+
+    placement: str = option("calls confirmed", "sharded", "sharded", "sharded", "singleton", "daemons")
+    state: str = option("calls confirmed", "plain", "durable", "event-sourced", needs=lambda o: o.store)
+    style: str = option("calls confirmed", "behaviour", "behaviour", "class", needs=lambda o: o.is_plain or o.is_sharded)
+
+    role: str | None = option("calls from a node without it", None, None, "host")
+    proxy: bool = option("calls from the proxy", False, False, True, needs=lambda o: o.has_shards and not o.is_entity)
+    num_shards: int = option("shards moved", 6, 16, needs=lambda o: o.is_sharded)
+    allocation: str = option("shards moved", "default", "RendezvousHash", needs=lambda o: o.has_shards)
+    extract_entity_id: bool = option("ids extracted", False, True, needs=lambda o: o.is_sharded and o.is_behaviour)
+    extract_message: bool = option("messages extracted", False, True, needs=lambda o: o.extract_entity_id)
+    lease: bool = option("leases lost", False, True, needs=lambda o: not o.has_shards)
+
+    capacity: float = option("messages beyond it", inf, inf, 2, needs=lambda o: o.has_shards)
+    max_bytes: int | None = option("messages beyond it", None, None, 4_000, needs=lambda o: o.has_shards)
+    overflow: str = option("messages dropped", "drop_new", "drop_oldest", "reject", needs=lambda o: o.is_bounded)
+
+    idle: float = option("passivations", inf, 1.5, needs=lambda o: o.is_sharded)
+    limit: int | None = option("passivations", None, None, 1, needs=lambda o: o.is_sharded)
+    remember_entities: bool = option(
+        "starts without a message", False, True, needs=lambda o: o.store and o.is_sharded and not o.is_entity
+    )
+    stop_message: bool = option("stop messages handled", False, True, needs=lambda o: o.is_behaviour)
+    pool: int | None = option("workers busy together", None, None, 2, needs=lambda o: o.is_plain)
+    timer: bool = option("ticks", False, True, needs=lambda o: o.is_behaviour and not o.pool)
+
+    quits: Literal["passivate", "stop"] | None = option(
+        "actors that quit", None, "passivate", "stop", needs=lambda o: o.has_shards and not (o.pool or o.is_entity)
+    )
+    keep_alive: float = option("returns of workers", 10.0, 1.0, needs=lambda o: o.placement == "daemons" and o.quits)
+    fails: bool = option("failed handlers", False, True)
+    strategy: str | None = option(
+        "failures of supervised actors", None, "one", "all", "stop all", needs=lambda o: not o.is_entity
+    )
+
+    slow_handlers: Literal["cancellable", "shielded"] | None = option(
+        "slow handlers", None, "cancellable", "shielded", "shielded", needs=lambda o: o.is_plain or o.is_entity
+    )
+    handler_timeout: float = option(
+        "timeouts with a message behind them", inf, 1.0, 1.0, needs=lambda o: o.has_shards and o.slow_handlers
+    )
+    pipelined: bool = option("methods started before a commit", False, True, needs=lambda o: o.is_entity)
+
+    deletions: Literal["state", "events"] | None = option(
+        "deletions confirmed", None, "state", "events", needs=lambda o: not o.is_plain
+    )
+    snapshots: int | None = option("snapshots loaded", None, 1, 3, 3, needs=lambda o: o.has_events and o.is_behaviour)
+    snapshot_versions: bool = option("outdated snapshots met", False, True, needs=lambda o: o.snapshots)
+    event_retention: float = option("old events deleted", inf, 0.0, needs=lambda o: o.has_events)
+    projection: bool = option("events projected", False, True, needs=lambda o: o.has_events)
+    tags: bool = option("tagged events projected", False, True, needs=lambda o: o.projection and o.is_behaviour)
+    backoff: float = option("failures of projections", 1.0, 0.3, needs=lambda o: o.projection)
+
+    @property
+    def is_sharded(self) -> bool:
+        return self.placement == "sharded"
+
+    @property
+    def has_shards(self) -> bool:
+        return self.placement != "singleton"
+
+    @property
+    def is_plain(self) -> bool:
+        return self.state == "plain"
+
+    @property
+    def has_events(self) -> bool:
+        return self.state == "event-sourced"
+
+    @property
+    def is_behaviour(self) -> bool:
+        return self.style == "behaviour"
+
+    @property
+    def is_entity(self) -> bool:
+        """Whether the actors are a subclass of `Entity`."""
+        return not (self.is_plain or self.is_behaviour)
+
+    @property
+    def is_bounded(self) -> bool:
+        return self.capacity < inf or self.max_bytes is not None
+
+    def is_set(self, name: str) -> bool:
+        """Whether an option differs from its default."""
+        return bool(getattr(self, name) != FIELDS[name].default)
+
+    def __str__(self) -> str:
+        shown = [name for name in FIELDS if self.is_set(name) or name in ("placement", "state", "style")]
+        return " ".join(f"{name}={getattr(self, name)}" for name in shown)
+
+
+FIELDS: Final = {each.name: each for each in fields(Options)}
+
+
+def effect_of(name: str, value: object) -> str:
+    """The name under which the totals count the effects of one value of an option."""
+    return f"{name}={value}: {FIELDS[name].metadata['effect']}"
+
+
+def draw_options(rng: random.Random, fixed: Mapping[str, Any]) -> Options:
+    """Draw options that fit each other, and that have the ``fixed`` values. If a value does not fit, draw all again."""
+    for _ in range(10_000):
+        options = Options()
+        for name, each in FIELDS.items():
+            # A fixed option uses up its random number, too. So fixing it leaves the other options of a seed as they are.
+            drawn = rng.choice(each.metadata["values"])
+            if each.metadata["needs"](options):
+                options = replace(options, **{name: fixed.get(name, drawn)})
+        if all(getattr(options, name) == value for name, value in fixed.items()):
+            return options
+    raise SystemExit(f"these options do not fit each other: {dict(fixed)}")
+
+
+@dataclass(frozen=True)
+class OptionPlan(Plan):
+    """A plan with the options of each type, by its name."""
+
+    types: Mapping[str, Options] = field(default_factory=dict)
+
+    def __str__(self) -> str:
+        return "\n".join([super().__str__(), *(f"{name}: {options}" for name, options in self.types.items())])
+
+
+@dataclass(frozen=True)
+class OptionSwarm(StoreSwarm):
+    """Draws options in addition to the faults.
+
+    Parameters:
+        fixed: the options that all types have.
+        only: the types that run.
+    """
+
+    fixed: Mapping[str, object] = field(default_factory=dict)
+    only: tuple[str, ...] = TYPES
+
+    def plan(self, seed: int) -> OptionPlan:
+        plan = super().plan(seed)
+        rng = random.Random(f"{seed}:options")
+
+        # Few of the random faults last until a running node is declared down, so half of the plans get one that does.
+        isolation = Isolate(round(rng.uniform(FORMING, 25.0), 2), rng.choice(plan.names), seconds=18.0)
+        steps = sorted([*plan.steps, *rng.choice(([], [isolation]))], key=lambda step: step.at)
+
+        # Partial reads cost processor time, and other simulations have them.
+        knobs = replace(plan.knobs, window=65_536, cut=0.0)
+
+        first = draw_options(rng, self.fixed)
+        fixed = {**{name: getattr(first, name) for name in OF_THE_CLUSTER}, **self.fixed}
+        types = {name: draw_options(random.Random(f"{seed}:{name}"), fixed) for name in self.only}
+        return OptionPlan(seed, plan.nodes, tuple(steps), plan.length, plan.calm, knobs, types)
+
+    def with_option(self, name: str, text: str) -> OptionSwarm:
+        if name == "only" and text in TYPES:
+            return replace(self, only=(text,))
+        if name not in FIELDS:
+            raise SystemExit(f"--set takes only={'|'.join(TYPES)}, or one of these options: {', '.join(FIELDS)}")
+
+        values = {str(value): value for value in FIELDS[name].metadata["values"]}
+        if text not in values:
+            raise SystemExit(f"{name} has these values: {', '.join(values)}")
+        return replace(self, fixed={**self.fixed, name: values[text]})
+
+    def required_figures(self) -> Iterator[str]:
+        if not self.fixed:  # a fixed option rules others out
+            for name, each in FIELDS.items():
+                yield from (
+                    effect_of(name, value) for value in dict.fromkeys(each.metadata["values"]) if value != each.default
+                )
+            yield from (f"calls of a {kind}" for kind in KINDS)
+
+
+SWARM: Final = OptionSwarm(nodes=(3, 4), length=(40.0, 55.0), calm=3.0, pace=(3.0, 10.0), max_duration=20.0)

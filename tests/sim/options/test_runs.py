@@ -1,0 +1,43 @@
+"""The simulation that draws options, and its command line. `nox -s faults -- options` runs many more seeds."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from math import inf
+
+import pytest
+
+from tests.helpers.long_cases import long_after
+from tests.sim import swarm
+from tests.sim.options.choices import SWARM
+from tests.sim.planted import PLANTED
+
+COMMAND = ("--program", "tests.sim.options.cluster:drawn_options", "--swarm", "tests.sim.options.choices:SWARM")
+
+
+@pytest.mark.parametrize("seed", long_after(4, range(100)))
+def test_actors_keep_their_guarantees_with_drawn_options(seed: int) -> None:
+    """S1, S4, S6, S8, S10, S13, D1 to D4, D6, D11 to D14."""
+    assert swarm.main([*COMMAND, "--seeds", f"{seed}..{seed + 1}"]) == 0
+
+
+def test_failure_prints_its_seed_and_options(capsys: pytest.CaptureFixture[str]) -> None:
+    [bug] = [each for each in PLANTED if each.name == "early snapshot"]
+    with bug.plant():
+        assert swarm.main([*COMMAND, "--seeds", "5..6", "--set", "only=blue", "--set", "snapshots=1"]) == 1
+
+    output = capsys.readouterr().out
+    assert f"seed 5: InvariantError: {bug.invariant}" in output
+    assert f"blue: {SWARM.with_option('snapshots', '1').plan(5).types['blue']}" in output
+
+
+def test_run_fails_if_an_option_has_had_no_effect(capsys: pytest.CaptureFixture[str]) -> None:
+    assert swarm.main([*COMMAND, "--seeds", "1..2", "--enough", "1"]) == 1
+    assert "nothing was counted for 'lease=True: leases lost'" in capsys.readouterr().out
+
+
+def test_fixed_option_leaves_the_faults_and_the_other_options_of_a_seed() -> None:
+    for seed in range(50):
+        plan = SWARM.plan(seed)
+        types = {name: replace(options, handler_timeout=inf) for name, options in plan.types.items()}
+        assert SWARM.with_option("handler_timeout", "inf").plan(seed) == replace(plan, types=types)

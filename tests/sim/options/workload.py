@@ -1,0 +1,232 @@
+"""`Workload`: the commands that nodes and the client send to one type, and the invariants that judge the results."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import replace
+from math import inf
+from typing import Any, Final
+
+import trio
+
+from casty_trio import ActorRef, ClusterClient
+from casty_trio._base.interfaces.events import HandOffFinished
+from casty_trio.errors import AskError, SystemClosedError
+from casty_trio.events import DeadLetter, Event, LeaseLost, MemberUp
+from tests.helpers.fault_plans.observer import Invariant, Life
+from tests.helpers.fault_plans.runner import Bench
+from tests.sim.invariants import AsksEnd, MessageOrder
+from tests.sim.memberships import system_of
+from tests.sim.methods import Access
+from tests.sim.options.actor_type import OUTSIDER, ActorType, Command, Ledger
+from tests.sim.options.actors import Actors, Book, Parcel, Worker, entity_keywords
+from tests.sim.options.host_invariants import Instances, OwnShardsOnly, Recovery
+from tests.sim.options.state_invariants import ConfirmedState, ProjectedInOrder
+from tests.sim.projections import OnlyHolderRuns, StoredLease
+from tests.sim.store_server import StoreServer
+
+TIMEOUT: Final = 8.0
+
+SLOWEST: Final = 12.0
+"""The maximum seconds of a slow handler. That is long enough for its node to be declared down meanwhile."""
+
+
+class Workload(Invariant):
+    """One type of actors with its load and its invariants. In the end, each node must get a reply from each actor."""
+
+    name = "S3, S8, L23 replies"
+
+    def __init__(self, bench: Bench, actor_type: ActorType, server: StoreServer, asks: AsksEnd) -> None:
+        add = bench.observer.add
+        self.type = actor_type
+        self.rng = bench.sim.rng(f"load of {actor_type.name}")
+        self.numbers = itertools.count(1)
+        self.instances = add(Instances(actor_type))
+        self.confirmed = add(ConfirmedState(actor_type))
+        self._recovery = add(Recovery(actor_type, self.instances))
+        self.projected = add(ProjectedInOrder(actor_type, server))
+        self._own_shards = add(OwnShardsOnly(actor_type))
+        self._order = add(MessageOrder())
+        self._lease = OnlyHolderRuns()
+        self._lease.bind(bench.observer)  # not added, because the figures of the types would replace each other
+        self._server = server
+        self._asks = asks
+        self._entity_class: type[Book] = type("Book", (Book,), {}, **entity_keywords(self))
+        self._refs: dict[Access, ActorRef[Any]] = {}
+        self._handled: set[int] = set()
+
+        # From this time on, the first id gets no messages, so only `remember_entities` can start it again.
+        self._silent_from = self.rng.uniform(15.0, 40.0)
+
+        # A timeout ends a slow handler early. Without one, many slow handlers would leave a backlog of minutes.
+        self._slow_share = 0.0
+        if actor_type.options.slow_handlers:
+            self._slow_share = 0.4 if actor_type.options.is_set("handler_timeout") else 0.05
+
+    @property
+    def is_loading(self) -> bool:
+        return self.observer.healed_at == inf
+
+    def spawn(self, life: Life) -> None:
+        """Let a node serve the type."""
+        system = system_of(life)
+        options = self.type.options
+        actors = Actors(self, life)
+        if options.is_entity:
+            system.serve(self._entity_class, actors)
+        else:
+            lease = StoredLease(self._server, self._lease, life) if options.lease else None
+            self._refs[system] = system.spawn(actors.type_behavior(lease), self.type.name)
+
+        if options.projection:
+            system.spawn(actors.projection(), f"projection-{self.type.name}")
+        if options.has_shards:
+            self._own_shards.watch(life)
+        self.type.count_effect("required_quorum", when=len(system.members) >= 2)
+        self.instances.watch(life)
+
+    # --- The load -----------------------------------------------------------------------------------------------------
+
+    async def load(self, access: Access, sender: int, node: str) -> None:
+        """Send commands from a node or a client until the faults end. ``sender`` is the node's uid, or 0 for a client."""
+        if self.type.options.projection:
+            await self.projected.has_started.wait()
+
+        async with trio.open_nursery() as nursery:
+            while self.is_loading:
+                is_silent = trio.current_time() > self._silent_from and self.type.options.is_sharded
+                entity_id = self.rng.choice(self.type.ids[1:] if is_silent else self.type.ids)
+
+                # A burst fills a mailbox. A slow handler always has a message behind it.
+                durations = [self.rng.choice((0.0, 0.0, 0.05)) for _ in range(self.rng.choice((1, 1, 2, 5)))]
+                if self.rng.random() < self._slow_share:
+                    durations.insert(0, self.rng.uniform(1.0, SLOWEST))
+
+                for seconds in durations:
+                    command = self._draw_command(entity_id, seconds)
+                    if self.type.options.is_entity or self.rng.random() < 0.5:
+                        nursery.start_soon(self._ask_under_faults, access, command, node)
+                    else:
+                        self._tell(access, replace(command, sender=sender))
+                await trio.sleep(self.rng.expovariate(0.5))
+
+    def _draw_command(self, entity_id: str, seconds: float) -> Command:
+        options = self.type.options
+        may_end = entity_id not in self.type.steady_ids
+        actions: list[Any] = [*["add"] * 10, "read"]
+        actions += ["fail"] * options.fails
+        actions += ["quit"] * bool(options.quits and may_end)
+        actions += ["delete"] * bool(options.deletions and may_end)
+
+        ballast = bytes(1_500 if options.max_bytes else 0)
+        return Command(self.rng.choice(actions), entity_id, next(self.numbers), seconds, ballast=ballast)
+
+    def _ref(self, access: Access, entity_id: str) -> ActorRef[Any]:
+        if access in self._refs and (self.type.options.extract_entity_id or not entity_id):
+            return self._refs[access]
+        return access.entity_ref(self.type.name, entity_id)
+
+    def _message(self, access: Access, command: Command) -> Command | Parcel:
+        is_wrapped = self.type.options.extract_message and access in self._refs
+        return Parcel(command.entity_id, command) if is_wrapped else command
+
+    def _tell(self, access: Access, command: Command) -> None:
+        with suppress(AskError, SystemClosedError):
+            ref = self._ref(access, command.entity_id)
+            if self.type.options.is_behaviour:
+                ref.tell(self._message(access, command))
+            else:
+                access.tell(access.proxy(Worker, ref).run, command)
+
+    async def _ask_under_faults(self, access: Access, command: Command, node: str) -> None:
+        """Ask while faults may let the call fail."""
+        ask = self._asks.started(node, TIMEOUT)
+        reply = None
+        try:
+            reply = await self._ask(access, command, node, TIMEOUT)
+        except (AskError, SystemClosedError) as error:
+            self.observer.note(node, error)
+        finally:
+            self._asks.ended(ask, has_reply=reply is not None)
+
+    async def _ask(self, access: Access, command: Command, node: str, timeout: float) -> Ledger:
+        options = self.type.options
+        if options.is_entity:
+            reply = await access.entity(self._entity_class, command.entity_id, call_timeout=timeout).run(command)
+        elif options.is_behaviour:
+            ref = self._ref(access, command.entity_id)
+            reply = await access.ask(ref, lambda to: self._message(access, replace(command, reply_to=to)), timeout=timeout)
+        else:
+            reply = await access.proxy(Worker, self._ref(access, command.entity_id), call_timeout=timeout).run(command)
+
+        if not options.is_plain:
+            self.confirmed.confirmed(command, reply)
+        self.type.figures[f"calls of a {options.placement} {options.state} {options.style}"] += 1
+        self.type.figures["calls of the client"] += isinstance(access, ClusterClient)
+        self.type.count_effect("store", "placement", "state", "style")
+        self.type.count_effect("role", "proxy", when=node == OUTSIDER)
+        return reply
+
+    async def at_rest(self) -> None:
+        for life in self.observer.living():
+            for entity_id in self.type.ids:
+                await self._read_last_state(life, entity_id)
+
+    async def _read_last_state(self, life: Life, entity_id: str) -> None:
+        # A command that was still on its way may end the actor, or fill its mailbox for as long as a slow handler takes.
+        for _ in range(3):
+            try:
+                last = await self._ask(system_of(life), Command("read", entity_id), life.node, 20.0)
+            except AskError as error:
+                self.observer.note(life.node, error)
+                await trio.sleep(SLOWEST / 2)
+            else:
+                return self.confirmed.check_last_state(entity_id, last)
+        return self.fail(f"{self.type.name} {entity_id} does not reply after the faults", life.node)
+
+    # --- What the actors report ---------------------------------------------------------------------------------------
+
+    def on_command(self, life: Life, entity_id: str, command: Command) -> None:
+        """Called when a handler starts."""
+        options = self.type.options
+        if life.until < inf:
+            return
+        self.instances.on_command(life, entity_id, command)
+        if options.lease:
+            self._lease.handled(life.node)
+        if command.number:
+            self._recovery.used_ids.add(entity_id)
+
+        # A durable actor may run a handler again whose change was not stored.
+        if command.number and options.is_plain:
+            if command.number in self._handled:
+                self.fail(f"{self.type.name} {entity_id} handles {command.number} twice", life.node)
+            self._handled.add(command.number)
+            if command.sender and options.has_shards and not options.pool and self.instances.may_handle(life):
+                self._order.handled(command.sender, f"{self.type.name} {entity_id}", command.number, life.node)
+
+        for option, action in (("stop_message", "stop"), ("timer", "tick"), ("quits", "quit"), ("fails", "fail")):
+            self.type.count_effect(option, when=command.action == action)
+        self.type.count_effect("slow_handlers", when=command.seconds >= 1.0)
+        actor = self.instances.actors.get((life, entity_id))
+        self.type.count_effect("pipelined", when=actor is not None and actor.cell.extras.is_storing)
+
+    def on_event(self, life: Life, event: Event) -> None:
+        match event:
+            case HandOffFinished(shard_type=self.type.name, moved=True):
+                self.type.count_effect("num_shards", "allocation")
+            case LeaseLost(name=self.type.name):
+                self.type.count_effect("lease")
+            case DeadLetter() if "mailbox is full" in event.reason and self.type.name in event.recipient.path:
+                self.type.count_effect("overflow")
+                self.type.count_effect("capacity", unless=("max_bytes",))
+                self.type.count_effect("max_bytes", unless=("capacity",))
+            case MemberUp() if event.member.uid == life.runtime.uid:
+                self.type.count_effect(
+                    "on_downed", when=event.member.uid != life.uid
+                )  # a node that joins again has a new uid
+
+    def report(self) -> Mapping[str, float]:
+        return self.type.figures
