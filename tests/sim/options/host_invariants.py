@@ -175,7 +175,7 @@ class Recovery(Invariant):
             if trio.current_time() > self.observer.healed_at + RECOVERY:
                 self.fail(f"{self._type.name}: {'; '.join(problems)}")
             await trio.sleep(0.5)
-        self._type.figures["known limit: a member that registers late gets no used shard"] += len(self._late_hosts)
+        self._type.figures["known limit: a late host gets no newly used shard"] += len(self._late_hosts)
 
     def _problems(self) -> Iterator[str]:
         nodes = self.observer.nodes
@@ -210,12 +210,12 @@ class Recovery(Invariant):
         return {shard for shard in shards if RendezvousHash().allocate(shard, hosts).node_id == life.node}
 
     def _has_come_too_late(self, life: Life, lives: list[Life], shards: set[int]) -> bool:
-        """Whether a node has registered as a host only after the last rebalance, and all these shards are in use (S4)."""
+        """Whether a node has become a host, and all these shards have come into use, since the last change (S4)."""
         coordinators = (services_of(system_of(each)).sharding._coordinators.by_type.get(self._type.name) for each in lives)
         for machine in (each.machine for each in coordinators if each is not None):
-            if life.runtime.uid in machine._last_hosts and shards <= machine._used.keys():
-                registered_at = machine._regions[life.runtime.uid].since
-                return machine._stability.has_waited(registered_at)  # it had stopped waiting for new members by then
+            if life.runtime.uid in machine._last_hosts:
+                used_since = [machine._used.get(shard, -inf) for shard in shards]
+                return min(machine._regions[life.runtime.uid].since, *used_since) >= machine._stability.changed_at
         return False
 
     def _must_run(self, entity_id: str) -> bool:
