@@ -183,10 +183,18 @@ class JustifiedMarks(Invariant):
             self._marks["marks by a majority"] += 1
         elif self._has_waited(caller.uid):
             self._marks["marks after waiting for a majority"] += 1
+        elif self._is_displaced(victim, caller):
+            self._marks["known limit: the late join of a dead process displaces its successor"] += 1
         else:
             self.fail(
                 f"{len(side)} of {len(members)} members have marked {victim}, whose counter has not stood still", caller.node
             )
+
+    def _is_displaced(self, victim: int, caller: Caller) -> bool:
+        """Whether the caller sees another process joining at the address of the victim. That one must have ended."""
+        [host] = [name for name, system in self._server.systems.items() if system._runtime.uid == victim]
+        joining = (each for each in caller.system.members if each.status < MemberStatus.UP)
+        return any(each.host == host and each.uid != victim for each in joining)
 
     def _has_waited(self, watcher: int) -> bool:
         """Whether the watcher has made enough increments in a row while it has missed a member."""
