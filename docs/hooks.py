@@ -20,6 +20,7 @@ from casty_trio.testing import Network
 from casty_trio.workflows import Queues, Schedules
 
 if TYPE_CHECKING:
+    from mkdocs.config.defaults import MkDocsConfig
     from mkdocs.structure.nav import Navigation
     from mkdocs.structure.pages import Page
 
@@ -201,6 +202,13 @@ def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
         return markdown
     records = records_in(get_type_hints(method)["return"] for method in METHODS)
     return markdown.replace(MARK, "\n".join(sorted(section(each) for each in records if "._" in each.__module__)))
+
+
+def on_page_content(html: str, page: Page, config: MkDocsConfig, **_: object) -> str:
+    """Give a page its `search_words` of mkdocs.yml as tags, which the search ranks above all text."""
+    if words := config.extra["search_words"].get(page.file.src_uri):
+        page.meta["tags"] = words
+    return html
 
 
 def on_page_context(_context: object, page: Page, nav: Navigation, **_: object) -> None:

@@ -15,7 +15,8 @@ import pytest
 from casty_trio._cli.commands import main
 from casty_trio._cli.node.event_loops import LOOPS
 from casty_trio._cli.option_parser import OptionParser
-from tests.wire.discovery.azurite import azure_tables, connection_string_of, free_port
+from tests.helpers.shared_resources import reserve_port
+from tests.wire.discovery.azurite import azure_tables, connection_string_of
 
 ROOT = Path(__file__).parents[2]
 SIZE = 5
@@ -142,7 +143,7 @@ def wait_until_ready(nodes: list[subprocess.Popen[str]]) -> None:
 def test_nodes_and_a_client_find_each_other_by_an_azure_table(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    port = free_port()
+    port = reserve_port()
     monkeypatch.setenv("AZURE_STORAGE_CONNECTION_STRING", connection_string_of(port))
     monkeypatch.setenv("CASTY_SYSTEM", "shop")
     monkeypatch.setenv("CASTY_DISCOVERY", "azure:shop?renew_every=5")

@@ -3,23 +3,18 @@
 from __future__ import annotations
 
 import shutil
-import socket
 import subprocess
 import time
 from collections.abc import Callable, Generator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import httpx
 import pytest
 
+from tests.helpers.shared_resources import reserve_ports
+
 START_TIMEOUT = 50.0
-
-
-def free_ports(count: int) -> list[int]:
-    """Return different ports that no process uses."""
-    with ExitStack() as stack:
-        return [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(count)]
 
 
 @contextmanager
@@ -47,7 +42,7 @@ def running(name: str, folder: Path, options: Mapping[str, object], is_ready: Ca
 @contextmanager
 def etcd_server(folder: Path) -> Generator[str]:
     """Start etcd, and yield its address."""
-    url, peers = (f"http://127.0.0.1:{port}" for port in free_ports(2))
+    url, peers = (f"http://127.0.0.1:{port}" for port in reserve_ports(2))
     options = {
         "listen-client-urls": url,
         "advertise-client-urls": url,

@@ -5,13 +5,12 @@ The tests of a process share the server, and each one has a `Namespace` of its o
 
 from __future__ import annotations
 
-import atexit
 import json
 import secrets
 import ssl
 import time
 from collections.abc import Callable, Generator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from functools import cache
 from itertools import count
 from pathlib import Path
@@ -24,7 +23,8 @@ import trustme
 import yaml
 
 from casty_trio._base.env import RealEnv
-from tests.helpers.etcd import etcd_server, free_ports, running
+from tests.helpers.etcd import etcd_server, running
+from tests.helpers.shared_resources import keep_open, reserve_port
 
 NEEDS_KUBERNETES = [pytest.mark.servers, pytest.mark.xdist_group("kubernetes")]
 
@@ -74,7 +74,7 @@ def api_server(folder: Path) -> Generator[Server]:
     authority.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(folder / "server.pem")
     (folder / "users.csv").write_text(f"{token},admin,1,system:masters\n")
     with etcd_server(folder) as etcd:
-        [port] = free_ports(1)
+        port = reserve_port()
         url, headers = f"https://127.0.0.1:{port}", {"Authorization": f"Bearer {token}"}
         options = {
             "etcd-servers": etcd,
@@ -115,9 +115,7 @@ def _controller_options(folder: Path, url: str, token: str) -> dict[str, object]
 @cache
 def shared_server() -> Server:
     """The server for all tests of this process. It stops when the process ends."""
-    stack = ExitStack()
-    atexit.register(stack.close)
-    return stack.enter_context(api_server(Path(stack.enter_context(TemporaryDirectory()))))
+    return keep_open(api_server(Path(keep_open(TemporaryDirectory()))))
 
 
 def wait_until(condition: Callable[[], object]) -> None:

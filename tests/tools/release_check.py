@@ -20,10 +20,19 @@ LINK = re.compile(r"""(?:\]\(\s*<?|^ *\[[^\]]+\]:\s*<?|\b(?:href|src)=["'])([^\s
 """The target of a link or a picture, which is written inline, as a definition, or in HTML."""
 
 
+def links_of(markdown: str) -> list[str]:
+    """Return the targets of all links and pictures."""
+    return list(dict.fromkeys(LINK.findall(CODE.sub("", markdown))))
+
+
+def is_example(address: str) -> bool:
+    """Whether an address is in one of the domains that are reserved for examples (RFC 2606)."""
+    return f".{urlsplit(address).hostname}".endswith((".example.com", ".example.net", ".example.org"))
+
+
 def relative_links(markdown: str) -> list[str]:
     """Return the targets that need the files of the repository. A link to a heading of the same page does not."""
-    targets = LINK.findall(CODE.sub("", markdown))
-    return [target for target in dict.fromkeys(targets) if not urlsplit(target).scheme and not target.startswith("#")]
+    return [target for target in links_of(markdown) if not urlsplit(target).scheme and not target.startswith("#")]
 
 
 def problems_of(wheel: Path) -> list[str]:
@@ -34,11 +43,17 @@ def problems_of(wheel: Path) -> list[str]:
     # The description follows the headers, as the body of an email does.
     headers, _, description = metadata.partition("\n\n")
     problems = list[str]()
-    if not message_from_string(headers).get_all("Project-URL"):
+    fields = message_from_string(headers)
+    addresses = [each.rpartition(",")[2].strip() for each in fields.get_all("Project-URL", [])]
+    if not addresses:
         problems.append("It names no address of the project. Add [project.urls] to pyproject.toml.")
+    if examples := [each for each in (*addresses, *links_of(description)) if is_example(each)]:
+        problems.append(f"It has an example in place of an address. Write the real one into pyproject.toml: {examples[0]}")
     if links := relative_links(description):
-        advice = "Make them absolute in README.md"
+        advice = "Let the substitutions in pyproject.toml make them absolute"
         problems.append(f"Its description has relative links, which lead nowhere on an index. {advice}: {', '.join(links)}")
+    if f"pip install {fields['Name']}" not in description:
+        problems.append(f"Its description does not say how to install it. Add `pip install {fields['Name']}` to README.md.")
     return problems
 
 

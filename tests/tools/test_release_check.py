@@ -10,8 +10,8 @@ import pytest
 from tests.tools.release_check import relative_links
 
 ROOT = Path(__file__).parents[2]
-URL = "Project-URL: Source, https://example.org/shop\n"
-ABSOLUTE = "See the [guide](https://example.org/guide)."
+URL = "Project-URL: Source, https://shop.test/source\n"
+ABSOLUTE = "Run `pip install shop`, and see the [guide](https://shop.test/guide)."
 
 
 def check(folder: Path, headers: str, description: str) -> subprocess.CompletedProcess[str]:
@@ -37,7 +37,22 @@ def test_package_without_an_address_is_refused(tmp_path: Path) -> None:
 def test_package_with_a_relative_link_is_refused(tmp_path: Path) -> None:
     result = check(tmp_path, URL, f"{ABSOLUTE}\n\nSee the [changes](CHANGELOG.md).")
     assert result.returncode == 1
-    assert result.stderr.endswith("Make them absolute in README.md: CHANGELOG.md\n")
+    assert result.stderr.endswith("make them absolute: CHANGELOG.md\n")
+
+
+@pytest.mark.parametrize("address", ["https://example.org/shop", "https://example.com", "https://docs.example.org/shop/"])
+def test_package_with_the_address_of_an_example_is_refused(tmp_path: Path, address: str) -> None:
+    as_project = check(tmp_path, f"Project-URL: Source, {address}\n", ABSOLUTE)
+    as_link = check(tmp_path, URL, f"{ABSOLUTE} See the [changes]({address}).")
+    for result in (as_project, as_link):
+        assert result.returncode == 1
+        assert result.stderr.endswith(f"Write the real one into pyproject.toml: {address}\n")
+
+
+def test_package_whose_page_does_not_say_how_to_install_it_is_refused(tmp_path: Path) -> None:
+    result = check(tmp_path, URL, "A shop.")
+    assert result.returncode == 1
+    assert "Add `pip install shop` to README.md" in result.stderr
 
 
 @pytest.mark.parametrize(

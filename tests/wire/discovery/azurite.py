@@ -3,23 +3,18 @@
 from __future__ import annotations
 
 import shutil
-import socket
 import subprocess
 from collections.abc import Generator
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 
 import pytest
 
-__all__ = ["azure_tables", "connection_string_of", "free_port"]
+from tests.helpers.shared_resources import reserve_port
+
+__all__ = ["azure_tables", "connection_string_of"]
 
 KEY = "Eby8vdM02xNOcqFlqUwJPLlmEtlCDXJ1OUzFT50uSRZ6IFsuFq2UVErCz4I6tq/K1SZFPTOtr/KBHBeksoGMGw=="
 """The key of Azurite's only account, which its documentation names."""
-
-
-def free_port() -> int:
-    """Return a port that no process uses."""
-    with closing(socket.create_server(("127.0.0.1", 0))) as listener:
-        return int(listener.getsockname()[1])
 
 
 def connection_string_of(port: int) -> str:
@@ -34,7 +29,7 @@ def azure_tables(port: int | None = None) -> Generator[str]:
     program = shutil.which("azurite-table")
     if program is None:
         pytest.skip("azurite-table is missing: npm install --global azurite@3.35.0")
-    port = port or free_port()
+    port = port or reserve_port()
     options = ["--tablePort", str(port), "--inMemoryPersistence", "--skipApiVersionCheck", "--silent", "--disableTelemetry"]
     with subprocess.Popen([program, *options], stdout=subprocess.PIPE) as server:
         assert server.stdout is not None

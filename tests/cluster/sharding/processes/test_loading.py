@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import socket
 import sys
-from contextlib import ExitStack
 from subprocess import PIPE, Popen
 
 import pytest
@@ -14,13 +12,7 @@ from casty_trio import ClusterClient, ShardEnvelope
 from casty_trio._cli.node.event_loops import LOOPS
 from tests.cluster.sharding.ask_load import AskLoad, MessageFactory
 from tests.cluster.sharding.processes.loading import MODULE, Echo
-
-
-def free_ports(count: int) -> list[int]:
-    """Unused ports of this machine."""
-    with ExitStack() as stack:
-        sockets = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)]
-        return [each.getsockname()[1] for each in sockets]
+from tests.helpers.shared_resources import reserve_ports
 
 
 class Nodes:
@@ -60,7 +52,7 @@ def request(number: int) -> MessageFactory:
 @pytest.mark.long
 async def test_no_ask_fails_while_slow_starting_processes_restart() -> None:
     """S2, C8, K4: also for clients whose contact is the restarting node."""
-    ask_load, nodes = AskLoad("echo", 20, request, pause=0.02), Nodes(free_ports(3))
+    ask_load, nodes = AskLoad("echo", 20, request, pause=0.02), Nodes(reserve_ports(3))
     try:
         for port in nodes.ports:
             nodes.start(port)

@@ -9,12 +9,13 @@ import sys
 from dataclasses import dataclass
 from typing import Any
 
+from tests.helpers.shared_resources import reserve_port
 from tests.tools.bench.programs.calls import measure_counters
 from tests.tools.bench.programs.measuring import (
     Result,
     print_result,
 )
-from tests.tools.bench.programs.serving import free_ports, new_store, server
+from tests.tools.bench.programs.serving import new_store, server
 
 casty: Any = importlib.import_module("casty")  # type checkers may run without it
 stores: Any = importlib.import_module("casty.stores")
@@ -39,7 +40,7 @@ async def measure(address: str) -> Result:
 
 async def serve(url: str) -> None:
     """Run the node for the client, and print its address."""
-    address = f"127.0.0.1:{free_ports(1)[0]}"
+    address = f"127.0.0.1:{reserve_port()}"
     async with stores.SQL(url) as store, casty.ActorSystem(cluster=casty.Cluster(bind=address), store=store):
         print(address, flush=True)
         await asyncio.Event().wait()

@@ -16,9 +16,10 @@ from typing import Any
 import aiohttp
 from aiohttp import web
 
+from tests.helpers.shared_resources import reserve_port
 from tests.tools.bench.programs.calls import measure_counters, measure_workflows
 from tests.tools.bench.programs.measuring import WORKFLOW_STEPS, Result, print_result
-from tests.tools.bench.programs.serving import free_ports, new_store, server
+from tests.tools.bench.programs.serving import new_store, server
 
 dbos: Any = importlib.import_module("dbos")  # type checkers may run without it
 
@@ -56,7 +57,7 @@ async def serve() -> None:
 
     app = web.Application()
     app.router.add_post("/counter/{name}/add", add)
-    runner, [port] = web.AppRunner(app), free_ports(1)
+    runner, port = web.AppRunner(app), reserve_port()
     await runner.setup()
     await web.TCPSite(runner, "127.0.0.1", port).start()
     print(port, flush=True)

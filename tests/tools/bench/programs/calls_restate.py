@@ -15,9 +15,10 @@ from typing import Any
 
 import aiohttp
 
+from tests.helpers.shared_resources import reserve_ports
 from tests.tools.bench.programs.calls import measure_counters, measure_workflows
 from tests.tools.bench.programs.measuring import WORKFLOW_STEPS, Result, print_result
-from tests.tools.bench.programs.serving import free_ports, running
+from tests.tools.bench.programs.serving import running
 
 restate: Any = importlib.import_module("restate")  # type checkers may run without it
 
@@ -93,7 +94,7 @@ def main() -> None:
     program = next(Path(sys.prefix).glob("node_modules/@restatedev/restate-server-*/bin/restate-server"), None)
     if program is None:
         sys.exit("the server of Restate is missing: use nox -s peers")
-    node, admin, ingress, service = free_ports(4)
+    node, admin, ingress, service = reserve_ports(4)
     granian = ["-m", "granian", "--interface", "asginl", "--http", "2", "--host", "127.0.0.1", "--port", str(service)]
     with tempfile.TemporaryDirectory() as folder:
         settings = Path(folder, "restate.toml")

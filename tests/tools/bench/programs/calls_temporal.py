@@ -13,9 +13,10 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
+from tests.helpers.shared_resources import reserve_port
 from tests.tools.bench.programs.calls import measure_counters
 from tests.tools.bench.programs.measuring import CALLERS, Result, print_result
-from tests.tools.bench.programs.serving import free_ports, running, server
+from tests.tools.bench.programs.serving import running, server
 
 # Type checkers may run without these modules.
 clients: Any = importlib.import_module("temporalio.client")
@@ -86,7 +87,7 @@ def main() -> None:
     program = Path(sys.prefix, "servers", "bin", "temporal")
     if not program.exists():
         sys.exit("the server of Temporal is missing: use nox -s peers")
-    [port] = free_ports(1)
+    port = reserve_port()
     with (
         tempfile.TemporaryDirectory() as folder,
         running(str(program), "server", "start-dev", f"--port={port}", f"--db-filename={folder}/state.db", *OPTIONS),

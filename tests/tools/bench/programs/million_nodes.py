@@ -16,8 +16,8 @@ import msgspec
 
 from casty_trio import Actor, Behaviors, ClusteredActorSystem
 from casty_trio.events import MemberDowned, MemberEvent
+from tests.helpers.shared_resources import reserve_port
 from tests.tools.bench.programs.measuring import LOOP_VARIABLE, Period, record_full_collections, resident_kib
-from tests.tools.bench.programs.serving import free_ports
 
 SYSTEM = "million"
 HOST = "127.0.0.1"
@@ -113,8 +113,7 @@ class Cluster:
         status_file = self._folder / f"{name}.json"
         variables = {"MILLION_NODE": str(number), "MILLION_SHARDS": str(self._shards), "MILLION_STATUS": str(status_file)}
 
-        # A node that is still starting has not bound its port, so the kernel can offer that port again.
-        port = min(set(free_ports(number + 1)) - {node.port for node in self.nodes})
+        port = reserve_port()
         seeds = [node.port for node in self.alive()[:3]] or [port]
         command = [
             sys.executable,

@@ -1,11 +1,10 @@
 """The other processes of a measurement, and its store."""
 
-import socket
 import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 
 
 @contextmanager
@@ -34,12 +33,6 @@ def running(*command: str) -> Iterator[None]:
             yield
         finally:
             process.terminate()
-
-
-def free_ports(count: int) -> list[int]:
-    """Unused ports, for servers that cannot choose their own."""
-    with ExitStack() as stack:
-        return [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(count)]
 
 
 @contextmanager

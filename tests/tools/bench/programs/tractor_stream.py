@@ -13,8 +13,8 @@ from typing import Any
 
 import trio
 
+from tests.helpers.shared_resources import reserve_port
 from tests.tools.bench.programs.reading import check_items, measure_stream, port_of
-from tests.tools.bench.programs.serving import free_ports
 
 MODULE = "tests.tools.bench.programs.tractor_stream"
 
@@ -26,7 +26,7 @@ async def count(end: int) -> AsyncIterator[int]:
 
 async def serve(tractor: Any) -> None:
     # The server is tractor's arbiter, because a reader can reach that at an address of its choice, such as the proxy's.
-    [port] = free_ports(1)
+    port = reserve_port()
     async with tractor.open_root_actor(arbiter_addr=("127.0.0.1", port), enable_modules=[MODULE]):
         print(port, flush=True)
         await trio.sleep_forever()
