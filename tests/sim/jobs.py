@@ -88,8 +88,11 @@ SWARM: Final = JobSwarm(
     (*KINDS, faults.Skew), nodes=(4, 4), length=(21.0, 24.0), calm=1.0, pace=(1.0, 3.5), max_duration=8.0
 )
 
-RECOVERY: Final = 115.0
-"""Seconds after the calm in which all workflows have to end, and the queues have to become empty."""
+RECOVERY: Final = 180.0
+"""Seconds after the calm in which all workflows have to end, and the queues have to become empty.
+
+A backlog at a limit of 1 can take over two minutes. `Progress` notices much earlier if a job stands still.
+"""
 
 SCRIPTS: Final[tuple[Script, ...]] = ("step", "step", "step", "message", "sleep", "nothing", "failure")
 

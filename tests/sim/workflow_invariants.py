@@ -28,6 +28,7 @@ from tests.sim.trips import (
     Observation,
     actions_of,
     count_of,
+    flatten,
     root_of,
     script_of,
     started_by,
@@ -165,6 +166,7 @@ class Cancellations(Invariant):
 
     Attributes:
         requests: the number of calls of `cancel` for each trip.
+        requested_at: the time of the first call.
         accepted_at: the time at which it has first returned.
         forced: the trips for which it was called with ``force=True``.
         earlier_notes: the notes of each trip whose ``send`` has begun before that time, so that it may still receive them.
@@ -174,10 +176,12 @@ class Cancellations(Invariant):
 
     def __init__(self, replays: Replays, steps: Steps) -> None:
         self.requests = Counter[str]()
+        self.requested_at: dict[str, float] = {}
         self.accepted_at: dict[str, float] = {}
         self.forced: set[str] = set()
         self.earlier_notes = defaultdict[str, set[str]](set)
         self._replays, self._steps = replays, steps
+        self._beyond_cancellation: set[str] = set()  # the places of actions that a cancellation may not reach
 
     def sending(self, trip: str, number: int) -> None:
         if trip not in self.accepted_at:
@@ -197,7 +201,9 @@ class Cancellations(Invariant):
         action, outcome = seen.action, seen.outcome
         waits = not (action.branches or action.kind in ("values", "bug", "mistake"))
         if outcome != CANCELLED:
+            self._excuse_replaced_cancellation(seen)
             is_allowed = action.is_clean_up or outcome in self.earlier_notes[action.trip]
+            is_allowed = is_allowed or action.place in self._beyond_cancellation
             if waits and not is_allowed and seen.started > self.accepted_at.get(action.trip, inf) + ROUNDING:
                 self.fail(f"{action} has started after the cancellation, and has got {outcome}")
         elif not self.may_cancel(action.place):
@@ -209,6 +215,15 @@ class Cancellations(Invariant):
             done = [place for place in self._replays.outcomes if place in declared]
             if done != (declared if outcome in (CANCELLED, FAILED) else []):
                 self.fail(f"{action} has got {outcome}, and has run the compensations {done} of {declared}")
+
+    def _excuse_replaced_cancellation(self, seen: Observation) -> None:
+        """A known limit: `asyncio.TaskGroup` cancels only once, so its task continues if an error replaces that."""
+        action = seen.action
+        if action.kind != "failing group" or seen.ended < self.requested_at.get(action.trip, inf) - ROUNDING:
+            return
+        groups = (each for each in actions_of(action.trip).values() if each.kind == "asyncio group")
+        for task in (branch for group in groups for branch in group.branches if action in branch):
+            self._beyond_cancellation.update(later.place for later in flatten(task[task.index(action) + 1 :]))
 
 
 class Endings(Invariant):

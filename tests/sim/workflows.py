@@ -207,6 +207,7 @@ class Traffic(Invariant):
     async def _cancel(self, access: Access, trip: str) -> None:
         cancellations, force = self._oracles.cancellations, self._rng.random() < 0.1
         cancellations.requests[trip] += 1
+        cancellations.requested_at.setdefault(trip, wall_time())
         if force:
             cancellations.forced.add(trip)
         await access.workflow(Trip, trip).cancel(force=force)

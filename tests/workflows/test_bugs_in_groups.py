@@ -111,3 +111,43 @@ async def test_error_of_a_group_of_asyncio_does_not_swallow_the_cancellation() -
         await workflow.cancel()
         await system.advance(61)
         assert await workflow.status() == "cancelled"
+
+
+class Continuing(Workflow[None, None]):
+    def __init__(self, effects: list[str]) -> None:
+        self.effects = effects
+
+    @step
+    async def act(self) -> None:
+        self.effects.append("acted")
+
+    async def end_slowly(self) -> None:
+        with anyio.CancelScope(shield=True):
+            await anyio.sleep(60)
+
+    async def work(self) -> None:
+        try:
+            async with anyio.create_task_group() as group:
+                group.start_soon(self.end_slowly)
+                await anyio.sleep(1)
+                raise DeclinedError
+        except* DeclinedError:  # the group raises this, and not the cancellation that has arrived while it waited
+            pass
+        await self.act()
+
+    async def run(self, _: None) -> None:
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self.work())
+
+
+async def test_task_of_an_asyncio_group_continues_if_an_error_replaces_its_cancellation() -> None:
+    """A known limit of F6: this group cancels only once."""
+    effects: list[str] = []
+    async with TestSystem() as system:
+        system.serve(Continuing, effects)
+        workflow = system.workflow(Continuing, "1")
+        await workflow.start()
+        await system.advance(2)
+        await workflow.cancel()
+        await system.advance(61)
+        assert (effects, await workflow.status()) == (["acted"], "cancelled")

@@ -25,6 +25,9 @@ from tests.helpers.fault_plans.plan import Plan
 LEAVE_TIMEOUT = 60.0
 """Seconds in which all nodes must have left at the end."""
 
+MAX_RECOVERY = 180.0
+"""Seconds for which the invariants may wait for unfinished work, after the calm."""
+
 
 Setup = Callable[["Bench"], NodeProgram]
 """A function that takes the bench, adds load and invariants, and returns the program of each node.  The program has to
@@ -254,7 +257,7 @@ def run_plan(setup: Setup, plan: Plan, *, trace: bool = False) -> Report:
         await bench.run(setup)
         return bench
 
-    deadline = plan.length + plan.calm + 2 * LEAVE_TIMEOUT
+    deadline = plan.length + plan.calm + MAX_RECOVERY + LEAVE_TIMEOUT
     call = f"run_plan({getattr(setup, '__qualname__', repr(setup))}, {plan})"
     result = run_scenario(call, scenario, plan.seed, trace=trace, deadline=deadline, quiet=not trace)
     return result.value.report(seconds=result.seconds, steps=result.steps, digest=result.digest, bytes=result.network.bytes)
