@@ -16,18 +16,25 @@ from casty_trio.errors import (
     MailboxFullError,
     NotConnectedError,
     NotJoinedError,
+    OutcomeUnknownError,
     UnknownActorError,
 )
 from tests.sim.call_history import Call, Caller, CallInvariant, CleanUp, Instance, Run
 from tests.sim.clean_up_invariants import NoLateSaves, NoLostSaves, PromptEnds
 from tests.sim.entities import OneInstance
-from tests.sim.rooms import BOARD, BUFFER, DESKS, LIMITS, SHORT_TIMEOUT, BugError, DeclinedError
+from tests.sim.rooms import BOARD, BUFFER, DESKS, LIMITS, SHORT_TIMEOUT, SLOW_CLEAN_UPS, BugError, DeclinedError
 
 REFUSALS: Final = (MailboxFullError, NotConnectedError, NotJoinedError, UnknownActorError)
 """The errors which promise that the method does not run."""
 
 CANCEL_DELAY: Final = 1.0
 """Seconds in which a cancellation must reach its method. It may pass through several nodes."""
+
+CONTACT_WAIT: Final = 5.0
+"""Seconds for which a client waits for replies through a contact that leaves (K5)."""
+
+MAX_IDLE: Final = 1.0
+"""Seconds for which an actor may be idle while a call is on its way."""
 
 
 class AtMostOnce(CallInvariant):
@@ -166,10 +173,29 @@ class NoFailures(CallInvariant):
         if isinstance(call.outcome, MailboxFullError):
             return call.target in DESKS
         if isinstance(call.outcome, AskTimeoutError):
-            return call.timeout == SHORT_TIMEOUT
+            return call.timeout == SHORT_TIMEOUT or self._has_waited_behind_slow_clean_up(call)
+        if isinstance(call.outcome, OutcomeUnknownError) and call.caller.is_client:
+            return trio.current_time() - call.sent_at >= CONTACT_WAIT and self._has_waited_behind_slow_clean_up(call)
         if isinstance(call.outcome, ActorFailedError):
             return self._has_met_bug(call)
         return False
+
+    def _has_waited_behind_slow_clean_up(self, call: Call) -> bool:
+        """Whether a call has had no turn, because a slow clean-up and ordinary methods have kept its actor busy."""
+        instances = [each for each in self.history.instances if each.target == call.target]
+        clean_ups = [each for instance in instances for each in instance.clean_ups]
+        slow = (each for each in clean_ups if each.seconds in SLOW_CLEAN_UPS)
+        if call.runs or not any(each.started_at + each.seconds > call.sent_at for each in slow):
+            return False
+
+        ordinary = [each for each in self.history.calls if each.target == call.target and each.method == "work"]
+        busy = [(run.started_at, run.ended_at) for each in ordinary for run in each.runs]
+        busy += [(each.started_at, each.started_at + each.seconds) for each in clean_ups]
+        idle, busy_until = 0.0, call.sent_at
+        for start, end in sorted([*busy, (trio.current_time(), inf)]):
+            idle += max(0.0, start - busy_until)
+            busy_until = max(busy_until, end)
+        return idle < MAX_IDLE
 
     def _has_met_bug(self, call: Call) -> bool:
         if not call.runs:
