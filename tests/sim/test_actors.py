@@ -59,6 +59,6 @@ def test_simulation_has_slow_clean_ups_in_each_kind_of_stop() -> None:
 def test_actors_keep_their_guarantees_under_faults(seed: int) -> None:
     """L1, L23, L24, L25, L27, L28, L29, L42, S1, S2, S8, S12, S17, S18, K1, K2, K3.
 
-    The mutants use the seeds 0, 12 and 20.
+    The mutants use the seeds 0, 1, 17 and 20.
     """
     assert run_seed(seed)["calls"] > 0

@@ -398,7 +398,7 @@ MUTANTS = [
     mutant(
         "L29-ahead",
         "a generator runs ahead by more than its buffer",
-        SIMULATED,
+        "sim/test_actors.py::test_actors_keep_their_guarantees_under_faults[1]",
         ("BufferedSender.send", "self._unconfirmed_items > self._buffer", "False"),
     ),
     mutant(
@@ -410,7 +410,7 @@ MUTANTS = [
     mutant(
         "L29-overtaken",
         "the end of a buffered stream overtakes its items, so the stream ends early without an error",
-        "sim/test_actors.py::test_actors_keep_their_guarantees_under_faults[12]",
+        "sim/test_actors.py::test_actors_keep_their_guarantees_under_faults[17]",
         ("_run_ahead", "await sender.flush(is_complete=problem is None and sender.error is None)", "None"),
     ),
     mutant(
