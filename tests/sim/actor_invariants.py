@@ -34,7 +34,7 @@ CONTACT_WAIT: Final = 5.0
 """Seconds for which a client waits for replies through a contact that leaves (K5)."""
 
 MAX_IDLE: Final = 1.0
-"""Seconds for which an actor may be idle while a call is on its way."""
+"""Seconds of idleness with which an actor still counts as busy for the whole wait of a call."""
 
 
 class AtMostOnce(CallInvariant):

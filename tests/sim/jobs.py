@@ -33,7 +33,7 @@ from casty_trio.testing._simulation import NodeProgram
 from tests.helpers.fault_plans import faults
 from tests.helpers.fault_plans.observer import Invariant
 from tests.helpers.fault_plans.plan import Plan
-from tests.helpers.fault_plans.runner import Bench
+from tests.helpers.fault_plans.runner import MAX_RECOVERY, Bench
 from tests.sim.job_history import DECLARED, SCHEDULED, Run, Tables
 from tests.sim.job_invariants import (
     TAKEOVER,
@@ -88,7 +88,7 @@ SWARM: Final = JobSwarm(
     (*KINDS, faults.Skew), nodes=(4, 4), length=(21.0, 24.0), calm=1.0, pace=(1.0, 3.5), max_duration=8.0
 )
 
-RECOVERY: Final = 180.0
+RECOVERY: Final = MAX_RECOVERY
 """Seconds after the calm in which all workflows have to end, and the queues have to become empty.
 
 A backlog at a limit of 1 can take over two minutes. `Progress` notices much earlier if a job stands still.
