@@ -22,7 +22,7 @@ from casty_trio._durable.engine.service import PersistenceService
 from casty_trio._durable.engine.store_calls import MAX_REFUSALS
 from casty_trio._durable.entities.gateway import EntityGateway
 from casty_trio._stores.runs.outbox import UNDELIVERABLE, decode_command
-from casty_trio._stores.runs.records import CommandResult, RunCommand, RunRow
+from casty_trio._stores.runs.records import MAX_PAGE_BYTES, CommandResult, RunCommand, RunRow
 from casty_trio._stores.state_store import StateStore
 from casty_trio._workflows.commands import ID_IN_USE
 from casty_trio._workflows.worker.run.failure_reports import WorkflowFailureReporter
@@ -36,9 +36,12 @@ MAX_COMMANDS: Final = 500
 
 AfterCommands: TypeAlias = Callable[[list[RunCommand], list[CommandResult]], None]
 
+OutboxPage: TypeAlias = list[tuple[int, bytes]]
+"""The positions and the contents of the first commands in the outbox."""
 
-async def deliver_commands(store: StateStore, gateway: EntityGateway, after_commands: AfterCommands) -> int:
-    """Apply the next commands of the outbox, and return their number. It is safe to repeat after an error of the store."""
+
+async def deliver_commands(store: StateStore, gateway: EntityGateway, after_commands: AfterCommands) -> OutboxPage:
+    """Apply the next commands of the outbox, and return their rows. It is safe to repeat after an error of the store."""
     rows = await store.runs.outbox(MAX_COMMANDS)
     commands: list[RunCommand] = []
     for position, encoded in rows:
@@ -48,7 +51,12 @@ async def deliver_commands(store: StateStore, gateway: EntityGateway, after_comm
             _log_set_aside(gateway, "a command for a workflow", "its bytes are damaged")
     if commands:
         await _apply(store, gateway, after_commands, commands)
-    return len(rows)
+    return rows
+
+
+def is_full(page: OutboxPage) -> bool:
+    """Whether a page has reached one of its limits, so that the outbox may have had more commands when it was read."""
+    return len(page) >= MAX_COMMANDS or sum(len(encoded) for _, encoded in page) >= MAX_PAGE_BYTES
 
 
 async def _apply(store: StateStore, gateway: EntityGateway, after_commands: AfterCommands, batch: list[RunCommand]) -> None:

@@ -83,6 +83,17 @@ def test_node_refuses_what_it_could_not_run(
     assert reason in capsys.readouterr().err
 
 
+def test_node_ends_with_the_error_of_serve_and_without_a_traceback(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    code = "from casty_trio import Entity\nclass Cart(Entity):\n    async def add(self) -> None: ..."
+    (tmp_path / "without_a_state.py").write_text(code)
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.chdir(tmp_path)
+    assert main(["node", "--system=app", "--store=app.db", "without_a_state:Cart"]) == 1
+    assert "class of its state" in capsys.readouterr().err.splitlines()[-1]
+
+
 @pytest.mark.skipif(sys.platform == "win32", reason="it needs SIGTERM")
 async def test_node_names_the_missing_role_of_a_job_and_does_not_claim_to_serve_it(tmp_path: Path) -> None:
     jobs = "@job(role='cpu')\ndef resize(): ...\n@job(role='gpu')\ndef transcode(): ..."

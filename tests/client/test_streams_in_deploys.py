@@ -38,6 +38,10 @@ class Log(Actor):
             yield second
             await trio.sleep(1)
 
+    @reentrant
+    async def echo(self, lines: list[str]) -> AsyncIterator[tuple[str, list[str]]]:
+        yield self._node, lines
+
 
 @dataclass
 class Cluster:
@@ -118,6 +122,22 @@ def test_stream_that_has_waited_for_a_leave_runs_once_and_to_its_end() -> None:
         async with trio.open_nursery() as readers:
             await cluster.read(await delay_the_leave_of_n2(cluster, readers), 30, 2)
         assert [number for _, number in HANDLED] == [1, 2]
+
+    run(scenario)
+
+
+def test_returned_stream_is_sent_again_with_its_original_arguments() -> None:
+    """S15."""
+
+    async def scenario(cluster: Cluster) -> None:
+        async with trio.open_nursery() as readers:
+            log = cluster.log(await delay_the_leave_of_n2(cluster, readers))
+            lines = ["at the call"]
+            async with cluster.client.stream(log.echo, lines) as items:
+                lines.append("later")
+                node, received = await anext(items)
+        assert node != "n2"
+        assert received == ["at the call"]
 
     run(scenario)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 
 import anyio
 import pytest
@@ -245,6 +245,23 @@ def test_machine_can_be_switched_off_after_its_process_was_killed() -> None:
             with trio.move_on_after(60) as scope:
                 await sim.env("b").connect("a", 1)
             assert scope.cancelled_caught
+
+    simulate(scenario, 1)
+
+
+@pytest.mark.parametrize("refusing", [False, True])
+def test_host_that_is_put_back_accepts_connections_unless_its_process_has_died(refusing: bool) -> None:
+    async def scenario(sim: Simulation) -> None:
+        async with trio.open_nursery() as nursery:
+            await start_program(sim, nursery, "a", echo())
+            sim.network.take_off("a", refusing=refusing)
+            await trio.sleep(1)
+            sim.network.put_back("a")
+            with pytest.raises(ConnectionRefusedError) if refusing else nullcontext():
+                async with await sim.env("b").connect("a", 1) as stream:
+                    await stream.send(b"x")
+                    assert await stream.receive() == b"x"
+            nursery.cancel_scope.cancel()
 
     simulate(scenario, 1)
 

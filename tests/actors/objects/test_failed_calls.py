@@ -264,6 +264,21 @@ async def test_method_that_awaits_a_cancelled_future_fails_only_its_call() -> No
         assert await outcomes(actor.add(), actor.wait(), actor.add()) == [1, ActorFailedError, 2]
 
 
+@pytest.mark.parametrize("loop_name", ["asyncio"])
+async def test_reentrant_call_whose_task_is_cancelled_fails_only_that_call() -> None:
+    class Engine(Counter):
+        @reentrant
+        async def generate(self) -> None:
+            task = asyncio.current_task()
+            assert task is not None
+            asyncio.get_running_loop().call_later(1, task.cancel)
+            await asyncio.sleep(10)
+
+    async with ActorSystem() as system:
+        engine = await system.start(Engine)
+        assert await outcomes(engine.add(), engine.generate(), later(2, engine.add())) == [1, ActorFailedError, 2]
+
+
 @pytest.mark.parametrize("method", ["fail", "fail_concurrently"])
 async def test_timeout_that_a_failed_method_has_left_open_does_not_end_the_object(method: str) -> None:
     """A cancel scope without tasks belongs to no connection."""

@@ -9,7 +9,7 @@ from anyio.abc import ByteStream
 
 from casty_trio import Behaviors, ClusteredActorSystem
 from casty_trio.cluster import KeepOldest
-from casty_trio.errors import NodeDownedError
+from casty_trio.errors import NodeDownedError, WaitTimeoutError
 from casty_trio.testing import Simulation
 from tests.cluster.membership.simulated_clusters import cluster, run
 from tests.sim.shop import cart
@@ -86,6 +86,65 @@ def test_node_without_enough_seeds_logs_which_are_missing(caplog: pytest.LogCapt
     assert len(reports) == 2
     assert warnings(caplog) == [line for line in caplog.messages if "in no cluster after" in line]
     assert len(warnings(caplog)) == 2
+
+
+def test_timeout_of_wait_for_names_the_missing_seeds() -> None:
+    """The log does not help at that time, because its first warning comes after a minute."""
+
+    async def scenario(sim: Simulation) -> None:
+        async with cluster(sim, "n0", "n1") as nodes:
+            nodes.start("n0")
+            system = await nodes.wait_started("n0")
+            with pytest.raises(WaitTimeoutError, match=r"n0 has joined none: its seeds: .* missing: n1:2000"):
+                await system.wait_for(2, timeout=10)
+
+    run(scenario)
+
+
+def test_timeout_of_wait_for_does_not_blame_the_seeds_if_they_refuse_the_node() -> None:
+    async def scenario(sim: Simulation) -> None:
+        def node(host: str) -> ClusteredActorSystem:
+            return ClusteredActorSystem("s", host, 1, "same-id", env=sim.env(host), seed_nodes=[("a", 1)], insecure=True)
+
+        async with node("a") as first:
+            await first.wait_for(1)
+            async with node("b") as second:
+                with pytest.raises(WaitTimeoutError, match="why it was refused"):
+                    await second.wait_for(2, timeout=10)
+
+    run(scenario)
+
+
+@pytest.mark.parametrize(("seconds", "start"), [(20, "n0: ends in no cluster after 20 s"), (70, "n0: in no cluster after")])
+def test_node_that_is_stopped_while_it_waits_for_seeds_warns_once(
+    seconds: float, start: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def scenario(sim: Simulation) -> None:
+        async with cluster(sim, "n0", "n1") as nodes:
+            nodes.start("n0")
+            await trio.sleep(seconds)
+            sim.host("n0").terminate()
+            await nodes.wait_ended("n0")
+
+    run(scenario)
+    [warning] = warnings(caplog)
+    assert warning.startswith(start)
+    assert "missing: n1:2000" in warning
+
+
+def test_node_that_has_joined_after_a_wait_for_seeds_stops_without_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+    async def scenario(sim: Simulation) -> None:
+        async with cluster(sim, "n0", "n1") as nodes:
+            nodes.start("n0")
+            await trio.sleep(20)
+            nodes.start("n1")
+            await nodes.wait_formed("n0", "n1")
+            sim.host("n0").terminate()
+            await nodes.wait_ended("n0")
+
+    run(scenario)
+    assert lines(caplog, "n0", "waiting for seeds")
+    assert warnings(caplog) == []
 
 
 @pytest.mark.parametrize(

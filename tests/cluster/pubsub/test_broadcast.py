@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, cast
 
@@ -469,6 +470,55 @@ def test_unreachable_member_does_not_delay_delivery_to_others() -> None:
             assert await received_by(nodes.systems["n3"]) == (1,)
 
     run(scenario)
+
+
+async def stop_n1(nodes: Cluster, clean_up: Callable[[ActorContext[Any]], Awaitable[None]]) -> None:
+    """Stop n1. One of its actors runs ``clean_up`` when the node has already left the cluster."""
+
+    async def post_stop(ctx: ActorContext[Any]) -> None:
+        assert system.members == ()
+        await clean_up(ctx)
+
+    system = nodes.systems["n1"]
+    system.spawn(Behaviors.with_lifecycle(Behaviors.ignore(), post_stop=post_stop))
+    nodes.sim.host("n1").terminate()
+    await nodes.wait_ended("n1")
+    await wait_delivered()
+
+
+def test_tell_and_send_of_a_stopping_node_reach_the_members_that_were_up() -> None:
+    async def scenario(sim: Simulation) -> None:
+        async def announce(ctx: ActorContext[Any]) -> None:
+            news.tell(News(1))
+            await news.send(News(2))
+
+        async with cluster(sim) as nodes:
+            await start_listeners(nodes)
+            news = broadcast_ref(nodes, "n1")
+            await stop_n1(nodes, announce)
+            assert [await received_by(nodes.systems[name]) for name in ("n2", "n3")] == [(1, 2), (1, 2)]
+
+    run(scenario)
+
+
+def test_ask_of_a_stopping_node_fails_because_it_has_no_members() -> None:
+    errors: list[AskError] = []
+
+    async def scenario(sim: Simulation) -> None:
+        async def count(ctx: ActorContext[Any]) -> None:
+            try:
+                await ctx.ask(news, Count)
+            except AskError as error:
+                errors.append(error)
+
+        async with cluster(sim) as nodes:
+            await start_listeners(nodes)
+            news = broadcast_ref(nodes, "n1")
+            await stop_n1(nodes, count)
+
+    run(scenario)
+    [error] = errors
+    assert "no member" in str(error)
 
 
 # --- Invalid use ---------------------------------------------------------------------------------------------------------

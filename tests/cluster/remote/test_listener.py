@@ -126,6 +126,12 @@ async def test_start_on_an_address_of_another_host_raises_os_error(host: str) ->
     assert not isinstance(caught.value, ExceptionGroup)
 
 
+async def test_error_for_a_host_that_cannot_be_bound_names_bind_host() -> None:
+    with pytest.raises(OSError, match=r"pass bind_host='0\.0\.0\.0'"):
+        async with local_node(host="203.0.113.1", insecure=True):
+            pytest.fail("it was entered")
+
+
 @pytest.mark.parametrize("host", ["0.0.0.0", "::", "", "192.168.1.1", "example.org"])
 def test_listener_off_loopback_requires_insecure(host: str) -> None:
     """W3: a node does not accept strangers by accident."""

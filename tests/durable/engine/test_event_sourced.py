@@ -145,7 +145,7 @@ async def test_actor_does_not_start_without_all_its_events() -> None:
     async with ActorSystem(store=store) as system:
         await system.ask(system.spawn(ledger()), deposit(2))
     async with ActorSystem(store=store) as system:
-        with pytest.raises(ActorFailedError, match="the store has lost events"):
+        with pytest.raises(ActorFailedError, match="it was deleted just now, or the store has lost events"):
             await system.ask(system.spawn(ledger()), deposit(1))
 
 

@@ -14,6 +14,8 @@ from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredAct
 from casty_trio._actors.mailbox.items import InDoubtMessage
 from casty_trio._stores.records import StateCommit
 from casty_trio.errors import OutcomeUnknownError
+from casty_trio.events import DeadLetter
+from casty_trio.settings import EntitySettings
 from casty_trio.stores import MemoryStore
 from casty_trio.testing import SimulatedEnv, Simulation, simulate
 from tests.helpers.internals import entity_home, region_state, shard_homes
@@ -122,12 +124,15 @@ class Cluster:
         return await self.systems[name].ask(self.ref(name, entity_id), lambda reply: Append(number, reply), timeout=timeout)
 
 
-def run(test: Callable[[Cluster], Awaitable[None]], spawn: Callable[[ClusteredActorSystem], Any] = spawn_logs) -> None:
+def run(
+    test: Callable[[Cluster], Awaitable[None]], spawn: Callable[[ClusteredActorSystem], Any] = spawn_logs, **options: Any
+) -> None:
     async def scenario(sim: Simulation) -> None:
         cluster = Cluster(sim)
 
         async def node(env: SimulatedEnv, name: str) -> None:
-            async with ClusteredActorSystem("logs", name, PORT, name, env=env, store=cluster.store, insecure=True) as system:
+            system = ClusteredActorSystem("logs", name, PORT, name, env=env, store=cluster.store, insecure=True, **options)
+            async with system:
                 cluster.systems[name], cluster.refs[name] = system, spawn(system)
                 await trio.sleep_forever()
 
@@ -249,6 +254,31 @@ def test_tell_in_doubt_that_the_new_owner_cannot_resolve_causes_a_warning(caplog
     [warning] = caplog.messages
     assert "is lost" in warning
     assert "its change may not be stored" in warning
+
+
+def test_tell_is_a_dead_letter_if_its_actor_is_cancelled_while_it_renews_its_claim() -> None:
+    """L4: an actor without a state renews its claim before a message, if half of ``keep_deleted`` has passed."""
+
+    def stateless(entity_id: str) -> Behavior[Command]:
+        def on_command(ctx: ActorContext[Command], state: int, message: Command) -> Behavior[Command]:
+            return Behaviors.same()
+
+        return Behaviors.durable_state(initial_state=0, on_command=on_command)
+
+    async def test(cluster: Cluster) -> None:
+        ref = cluster.ref("n1", cluster.id_on_n1())
+        ref.tell(Append(0))
+        await trio.sleep(8)
+        async with cluster.systems["n1"].events(DeadLetter) as letters:
+            cluster.lose_store()
+            ref.tell(Append(1))
+            with trio.fail_after(45):
+                letter = await anext(letters)
+        assert isinstance(letter, DeadLetter)
+        assert (letter.message, letter.reason) == (Append(1), "its actor had to stop while it waited for the store")
+
+    sharded = Behaviors.sharded(stateless, num_shards=6)
+    run(test, lambda system: system.spawn(sharded, "log"), settings=EntitySettings(keep_deleted=10))
 
 
 def test_stashed_message_moves_once_and_the_stop_message_does_not_move() -> None:

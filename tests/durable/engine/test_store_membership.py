@@ -13,8 +13,9 @@ from casty_trio import ActorRef, Behavior, Behaviors, ClusteredActorSystem, job
 from casty_trio._cluster.membership.member_table import MemberChange, MemberRow, MemberTable
 from casty_trio.cluster import KeepMajority
 from casty_trio.errors import NodeDownedError
+from casty_trio.events import DeadLetter
 from casty_trio.stores import MemoryStore
-from casty_trio.testing import Simulation, simulate
+from casty_trio.testing import Conditions, Simulation, simulate
 from tests.cluster.membership.simulated_clusters import NAME, PORT, Cluster, cluster
 from tests.durable.engine.accounts import account_entity, deposit
 from tests.helpers.internals import entity_home, shard_homes
@@ -323,6 +324,27 @@ def test_node_that_continues_after_a_long_pause_marks_nobody() -> None:
             assert uids(nodes, "n2") == before
 
     run(scenario)
+
+
+def test_tells_that_a_node_still_reads_when_it_is_down_are_dead_letters() -> None:
+    """L4: the tells are on their way while their receiver is declared down."""
+    letters: list[DeadLetter] = []
+
+    async def scenario(sim: Simulation, store: MemoryStore) -> None:
+        async with formed(sim, store, THREE, messages=[str]) as nodes:
+            n1, n3 = nodes.systems["n1"], nodes.systems["n3"]
+            n3.event_stream.subscribe(n3.spawn(Behaviors.receive(lambda ctx, letter: letters.append(letter))), DeadLetter)
+            actor = n1.resolve(n3.spawn(Behaviors.ignore(), "actor").address)
+            entity_id = next(each for each in "abcdefghij" if entity_home(n1, "echo", each) == n3.self_node)
+            sim.network.set_conditions(Conditions(delay=(0.5, 0.5)), one_way=("n1", "n3"))
+            actor.tell("for an actor")
+            n1.entity_ref("echo", entity_id).tell("for an entity")
+            nodes.systems["n2"].down("n3")
+            await trio.sleep(2)
+
+    run(scenario)
+    assert [letter.message for letter in letters] == ["for an actor", "for an entity"]
+    assert {letter.reason for letter in letters} == {"n3 joins again as a new member"}
 
 
 def test_only_member_sends_no_replies_from_old_states_after_another_node_has_replaced_it() -> None:

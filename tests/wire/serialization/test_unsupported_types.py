@@ -6,7 +6,7 @@ import threading
 import types
 import typing
 from collections import OrderedDict, defaultdict, deque
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import AsyncIterator, Callable, Generator, Iterator
 from dataclasses import InitVar, dataclass, field
 from typing import TYPE_CHECKING, Any, Generic, Literal, NamedTuple, Protocol, TypedDict, TypeVar
 
@@ -213,6 +213,7 @@ def test_unsupported_type_is_refused_at_registration(annotation: Any) -> None:
     [
         (Outer, ["Inner.deep", "complex", "frozen dataclass"]),
         (StructBad, ["StructBad.callback", "functions cannot be encoded"]),
+        (AsyncIterator[int], ["a stream cannot be encoded", "let the receiver call stream(...)"]),
         (AttrsBad, ["AttrsBad.handle", "BytesIO"]),
         (OnlyForCheckers, ["OnlyForCheckers", "Fraction", "TYPE_CHECKING"]),
         (Needs, ["Needs", "InitVar"]),
