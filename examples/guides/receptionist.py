@@ -60,14 +60,14 @@ async def main() -> None:
             system.receptionist.tell(Register(PRINTERS, system.spawn(printer(room), room)))
             print(await lines.receive())
 
-        listing: Listing[PrintPage] = await system.ask(system.receptionist, lambda reply_to: Find(PRINTERS, reply_to))
-        first = listing.instances[0].ref
-        receipt: str = await system.ask(first, lambda reply_to: PrintPage("the menu", reply_to))
-        print(receipt)
-
         # An actor that stops leaves the listing, so it needs no Deregister.
-        await system.stop(first)
+        listing: Listing[PrintPage] = await system.ask(system.receptionist, lambda reply_to: Find(PRINTERS, reply_to))
+        await system.stop(listing.instances[0].ref)
         print(await lines.receive())
+
+        # To reach any printer, the key is enough.
+        receipt: str = await system.ask(system.service_ref(PRINTERS), lambda reply_to: PrintPage("the menu", reply_to))
+        print(receipt)
 
 
 if __name__ == "__main__":

@@ -64,17 +64,17 @@ async def wait_for_counters(client: ClusterClient, number: int) -> None:
 
 
 async def count_words(client: ClusterClient, text: str) -> Counted:
-    """Call one counter after the other until one replies. The caller limits the time with a cancel scope.
+    """Call any counter until one replies. The caller limits the time with a cancel scope.
 
-    A node may end after it has handled a call, but before it replies. So repeat only what is safe to do twice.
+    A call by key goes on to another counter by itself, but only if it has not reached the first. A node may also end after
+    it has handled a call, and before it replies. Counting is safe to do twice, so this function repeats such a call, too.
     """
+    counter = client.proxy(WordCounter, COUNTERS, call_timeout=1)
     while True:
-        for instance in client.lookup(COUNTERS).instances:
-            try:
-                return await client.proxy(WordCounter, instance.ref, call_timeout=1).count(text)
-            except AskError:
-                continue  # a node that has ended stays in the listing for a moment
-        await trio.sleep(0.1)
+        try:
+            return await counter.count(text)
+        except AskError:
+            await trio.sleep(0.1)
 
 
 async def print_counts(client: ClusterClient, *texts: str) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from abc import ABCMeta, abstractmethod
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Generic, NoReturn, Self, TypeVar, final
+from typing import TYPE_CHECKING, Any, ClassVar, Generic, NoReturn, Self, TypeVar, final
 
 import msgspec
 
@@ -70,6 +70,8 @@ class ActorRef(Uncopied, Generic[M_contra], metaclass=_PlainChecks):
     """
 
     __slots__ = ()
+
+    _encoding_advice: ClassVar[str] = ""  # if it is set, no codec accepts the ref; it says what to encode instead
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
