@@ -28,7 +28,7 @@ from tests.sim import stored_members
 from tests.sim.accounts import PORT
 from tests.sim.memberships import system_of
 from tests.sim.singletons import SingletonTraffic
-from tests.sim.store_server import Caller, StoreConnection, StoreFault, StoreServer
+from tests.sim.store_server import Caller, StoreConnection, StoreServer
 
 SWARM: Final = replace(stored_members.SWARM, nodes=(3, 3), length=(25.0, 30.0), calm=20.0, max_duration=15.0)
 
@@ -105,14 +105,13 @@ class AllProjected(Invariant):
 
     name = "D12 no gaps"
 
-    def __init__(self, server: StoreServer, *, has_late_calls: bool) -> None:
+    def __init__(self, server: StoreServer) -> None:
         self.writers: dict[str, ActorRef[Entry]] = {}
         self._server = server
         self._positions: dict[int, None] = {}
         self._repeated = 0
         self._has_last = trio.Event()
-        self._has_late_calls = has_late_calls
-        self._may_repeat_last = False
+        self._has_sent_last = False
 
     def handle(self, stored: PersistedEvent[Entry]) -> None:
         self._repeated += stored.position in self._positions
@@ -122,12 +121,13 @@ class AllProjected(Invariant):
 
     def on_event(self, life: Life, event: Event) -> None:
         """A known limit: a claim that has taken effect late costs the writer its next change (D2)."""
-        if self._may_repeat_last and isinstance(event, ActorRestarted) and isinstance(event.failure, OutcomeUnknownError):
-            self._may_repeat_last = False
+        has_lost_change = isinstance(event, ActorRestarted) and isinstance(event.failure, OutcomeUnknownError)
+        if has_lost_change and self._has_sent_last and "writer" in self._server.late_claims:
+            self._server.late_claims.remove("writer")
             self.writers[life.node].tell(Entry(is_last=True))
 
     async def at_rest(self) -> None:
-        self._may_repeat_last = self._has_late_calls
+        self._has_sent_last = True
         self.writers[self.observer.nodes.names[0]].tell(Entry(is_last=True))
         with trio.move_on_after(CATCH_UP):
             await self._has_last.wait()
@@ -159,8 +159,7 @@ def projections(bench: Bench) -> NodeProgram:
     server = StoreServer(bench)
     traffic = SingletonTraffic(bench, rate=0.3)
     record = bench.observer.add(OnlyHolderRuns())
-    has_late_calls = any(isinstance(step, StoreFault) and step.calls == "take effect late" for step in bench.plan.steps)
-    projected = bench.observer.add(AllProjected(server, has_late_calls=has_late_calls))
+    projected = bench.observer.add(AllProjected(server))
     link = bench.plan.knobs.link()
 
     async def write(name: str) -> None:

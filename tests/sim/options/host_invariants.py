@@ -26,7 +26,7 @@ from tests.sim.options.actor_type import ActorType, Command
 Actor = HostedEntity | SingletonInstance
 
 RECOVERY: Final = 50.0
-"""Seconds after the last fault within which the cluster must have recovered."""
+"""Seconds within which the cluster must have recovered, after the last fault and the last slow handler of a backlog."""
 
 
 class OwnShardsOnly(Invariant):
@@ -96,7 +96,7 @@ class Instances(OneInstance):
             case ActorStopped() if self.actors.get((life, entity_id)) is actor:
                 self._on_stopped(life, entity_id, event)
             case ActorFailed():
-                self._type.count_effect("strategy")
+                self._type.count_effect("strategy", "restart_delay", when=entity_id != self._type.broken_id)
                 is_timeout = isinstance(event.failure, HandlerTimeoutError)
                 self._type.count_effect("handler_timeout", when=is_timeout and actor.has_queued_messages)
             case StateRecovered():
@@ -172,7 +172,7 @@ class Recovery(Invariant):
 
     async def at_rest(self) -> None:
         while problems := list(self._problems()):
-            if trio.current_time() > self.observer.healed_at + RECOVERY:
+            if trio.current_time() > max([self.observer.healed_at, *self._type.slow_until.values()]) + RECOVERY:
                 self.fail(f"{self._type.name}: {'; '.join(problems)}")
             await trio.sleep(0.5)
         self._type.figures["known limit: a late host gets no newly used shard"] += len(self._late_hosts)
