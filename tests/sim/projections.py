@@ -120,7 +120,7 @@ class AllProjected(Invariant):
             self._has_last.set()
 
     def on_event(self, life: Life, event: Event) -> None:
-        """A known limit: a claim that has taken effect late costs the writer its next change (D2)."""
+        """A known issue: a claim that has taken effect late costs the writer its next change (D2)."""
         has_lost_change = isinstance(event, ActorRestarted) and isinstance(event.failure, OutcomeUnknownError)
         if has_lost_change and self._has_sent_last and "writer" in self._server.late_claims:
             self._server.late_claims.remove("writer")

@@ -184,7 +184,7 @@ class JustifiedMarks(Invariant):
         elif self._has_waited(caller.uid):
             self._marks["marks after waiting for a majority"] += 1
         elif self._is_displaced(victim, caller):
-            self._marks["known limit: the late join of a dead process displaces its successor"] += 1
+            self._marks["known issue: the late join of a dead process displaces its successor"] += 1
         else:
             self.fail(
                 f"{len(side)} of {len(members)} members have marked {victim}, whose counter has not stood still", caller.node
