@@ -205,6 +205,16 @@ def test_another_shard_moves_when_the_first_is_busy() -> None:
     ]
 
 
+def test_refused_move_shows_that_a_shard_is_used() -> None:
+    """S4: the report of its first entity may have been lost. Each further attempt would hold its messages for nothing."""
+    coordinator = active_coordinator(RegionReport(TERM, 1, 0, True, True, ((0, EPOCH), (1, EPOCH))), idle_report())
+    [move] = [effect for effect in coordinator.tick(1.0) if isinstance(effect, MoveStarted)]
+    assert coordinator.assignments[move.shard].only_unused
+    refusal = AssignmentsAck(TERM, coordinator.assignments[move.shard].number, (), busy=(move.shard,))
+    coordinator.receive(1.5, 2, refusal)
+    assert move.shard in coordinator._used
+
+
 def test_report_confirms_the_start_of_a_shard() -> None:
     """S3: the acknowledgement may have been lost."""
     coordinator = active_coordinator(idle_report(), idle_report())
