@@ -109,7 +109,9 @@ class Ledger(Invariant):
             if self._server.select(f"SELECT 1 FROM {table} WHERE kind = 'Till' AND id = '{till}' AND {condition}"):
                 self.fail(f"the deletion of {till} has left rows in {table}")
         following = TILLS[TILLS.index(till) - 1]
-        return f"close {next((number_of(label) for label, to in messages.items() if to == following), 0)}"
+        # The same commit may contain a timer of the following till.
+        tells = (label for label, to in messages.items() if to == following and label.startswith("copy"))
+        return f"close {next(map(number_of, tells), 0)}"
 
     def _check_effects(self, till: str, labels: list[str], events: list[tuple[int, Line]], messages: dict[str, str]) -> None:
         expected = [line for label in labels if not label.startswith("close") for line in events_of(label)]
