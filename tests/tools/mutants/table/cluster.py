@@ -80,6 +80,7 @@ MUTANTS = [
         "a leaving node stops its singletons before it waits for the mailboxes of its services",
         "node/test_planned_stop_on_both_loops.py::test_a_service_handles_its_messages_before_the_singletons_stop",
         ("MemberLifeCycle._drain_mailboxes", "self._drain.wait(..., is_last=False)", "checkpoint()"),
+        # The last node waits a second time, which would hide the change above.
         ("MemberLifeCycle._finish_work_of_clients", "await self._drain.wait((), is_last=False)", "None"),
     ),
     mutant(
