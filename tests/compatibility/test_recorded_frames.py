@@ -1,27 +1,49 @@
-"""This version reads the frames that each release has sent, and its own frames are the same."""
+"""This version reads and sends the frames of each release with its protocol. It refuses the other releases."""
 
 from __future__ import annotations
 
 import anyio
 import pytest
 from anyio.streams.buffered import BufferedByteReceiveStream
+from msgspec.msgpack import decode
 
 from casty_trio import Behaviors, ClusteredActorSystem
 from casty_trio._wire.transport.frames import HANDSHAKE_KINDS, RUNNING_KINDS, FrameKind, FrameReader, kind_name
 from casty_trio._wire.transport.messages import unpack_entity
-from casty_trio._wire.transport.session import SessionState
+from casty_trio._wire.transport.session import PROTOCOL_VERSION, SessionState
 from casty_trio.stores import MemoryStore
 from tests.compatibility.frames import LIMITS, SAMPLES, Line, body_of, read_lines, two_nodes
 from tests.compatibility.record import record_calls
 from tests.compatibility.shop import RELEASES, Account, till
 
-each_release = pytest.mark.parametrize("release", RELEASES)
+
+def protocol_of(release: str) -> int:
+    return decode(body_of(dict(read_lines(release, "handshake.txt"))["HELLO"]))[0]
+
+
+SAME_PROTOCOL = [release for release in RELEASES if protocol_of(release) == PROTOCOL_VERSION]
+each_release = pytest.mark.parametrize("release", SAME_PROTOCOL)
 
 
 def named(name: str, lines: list[Line]) -> list[bytes]:
     frames = [frame for each, frame in lines if each == name]
     assert frames
     return frames
+
+
+def test_newest_recording_has_this_protocol() -> None:
+    assert RELEASES[-1] in SAME_PROTOCOL
+
+
+@pytest.mark.parametrize("release", [release for release in RELEASES if release not in SAME_PROTOCOL])
+def test_both_ends_refuse_a_release_with_another_protocol(release: str) -> None:
+    frames, (dialer, acceptor) = dict(read_lines(release, "handshake.txt")), two_nodes()
+    dialer.data_to_send()
+    for session, kind in [(acceptor, "HELLO"), (dialer, "WELCOME")]:
+        session.receive_data(frames[kind])
+        code, reason = decode(body_of(session.data_to_send()))
+        assert code == "version"
+        assert reason.endswith("on all nodes and clients. Stop all nodes before you start new ones")
 
 
 def test_newest_recording_has_every_kind_of_frame() -> None:

@@ -248,7 +248,7 @@ async def send_frames(end: End, acceptor: End, *frames: bytes) -> tuple[bytes, H
 async def test_other_version_is_refused(matrix: dict[str, Case], anyio_backend_name: str) -> None:
     assert sniffio.current_async_library() == anyio_backend_name
     good = matrix["valid node"].dialer
-    body = msgspec.msgpack.encode([2, "laid out", "in another way"])
+    body = msgspec.msgpack.encode([3, "laid out", "in another way"])
     replies, result = await send_frames(good, good, pack_header(len(body) + 1, FrameKind.HELLO) + body)
     assert isinstance(result, HandshakeError)
     assert result.code == "version"
