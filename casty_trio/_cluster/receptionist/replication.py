@@ -1,4 +1,4 @@
-"""Runs a `Registry` on the connections of a node. The services have one registry, and the topics have another."""
+"""Runs a `PagedRegistry` on the connections of a node. The services have one registry, and the topics have another."""
 
 from __future__ import annotations
 
@@ -14,7 +14,8 @@ from casty_trio._base.refs.address import ActorAddress
 from casty_trio._cluster.membership.machine_driver import WakeupTimer
 from casty_trio._cluster.membership.service import ClusterService
 from casty_trio._cluster.receptionist import registry as protocol
-from casty_trio._cluster.receptionist.registry import Message, Registry, RegistryEntry
+from casty_trio._cluster.receptionist.pages import PagedRegistry
+from casty_trio._cluster.receptionist.registry import Message, PageMessage, RegistryEntry
 from casty_trio._cluster.remote.connection import PeerConnection
 
 COMPARE_INTERVAL: Final = 1.0
@@ -31,6 +32,7 @@ class RegistryService:
         cluster: the membership of this node.
         kind: the `FrameKind` of its messages: SERVICES or TOPICS.
         changed: called immediately with the keys under which entries have changed, but not by `add` and `remove`.
+        max_pages: how many times this node may fill the limits of one `Registry`.
 
     Attributes:
         state: the registry as this node sees it. Use `add` and `remove` to change it.
@@ -38,21 +40,25 @@ class RegistryService:
         withdrawn: the uids of the leaving nodes, whose actors get no new work. This node may be one of them.
     """
 
-    def __init__(self, cluster: ClusterService, kind: int, changed: Callable[[tuple[str, ...]], None]) -> None:
+    def __init__(
+        self, cluster: ClusterService, kind: int, changed: Callable[[tuple[str, ...]], None], max_pages: int = 1
+    ) -> None:
         self._cluster = cluster
         self._kind = kind
         self._changed = changed
+        self._max_pages = max_pages
+        self._now = cluster.runtime.env.now
         self._next_flush = -math.inf
         self._progress = anyio.Event()  # set and replaced when `awaited` may have changed
-        self.state: Registry = self._new_registry()
+        self.state: PagedRegistry = self._new_registry()
         self.members: dict[int, Member] = {}
         self.withdrawn: set[int] = set()
-        self._now = cluster.runtime.env.now
         self._timer = WakeupTimer(self._now, self._next_wakeup, self._tick)
         cluster.node.handlers[kind] = self._on_frame
 
-    def _new_registry(self) -> Registry:
-        return Registry(self._cluster.runtime.uid, COMPARE_INTERVAL, self._send, self._changed)
+    def _new_registry(self) -> PagedRegistry:
+        uid = self._cluster.runtime.uid
+        return PagedRegistry(uid, COMPARE_INTERVAL, self._send, self._changed, now=self._now, max_pages=self._max_pages)
 
     async def run(self) -> None:
         """Send this node's changes to all members, and regularly compare registries with one of them, until cancelled."""
@@ -80,9 +86,12 @@ class RegistryService:
 
     def remote_entries(self, key: str) -> Iterator[tuple[RegistryEntry, ActorAddress]]:
         """The entries of other members under a key, in no particular order."""
-        name = self._cluster.runtime.name
         for uid, entry in self.state.remote_entries(key):
-            yield entry, ActorAddress(name, entry.path, *self.members[uid].address, uid, entry.incarnation)
+            yield entry, self.address_of(uid, entry)
+
+    def address_of(self, uid: int, entry: RegistryEntry) -> ActorAddress:
+        """The address of the actor in an entry of the member ``uid``."""
+        return ActorAddress(self._cluster.runtime.name, entry.path, *self.members[uid].address, uid, entry.incarnation)
 
     @property
     def awaited(self) -> list[Member]:
@@ -135,8 +144,12 @@ class RegistryService:
         self.state.receive(connection.link.peer.uid, protocol.unpack(body))
         self._notify()
 
-    def _send(self, uid: int, message: Message) -> None:
+    def _send(self, uid: int, message: Message | PageMessage) -> None:
         """Send a message to a member, without retries. The regular comparison of the registries makes up for a loss."""
+        # All pages together may be larger than the queue of a connection, and must leave room for the messages of actors.
+        connection = self._cluster.connections.connection_to(uid)
+        if isinstance(message, PageMessage) and message.number and connection is not None and connection.link.is_congested:
+            return
         self._cluster.connections.write(
             uid, self._kind, protocol.pack(message), "the list of the services and topics on this node"
         )

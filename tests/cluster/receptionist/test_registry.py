@@ -90,6 +90,15 @@ def test_delta_with_unknown_base_requests_the_full_bucket() -> None:
     assert entries_of(one.registry, "d") == [(TWO, entry("d"))]
 
 
+def test_deltas_behind_a_missed_one_request_the_full_bucket_once_in_each_interval() -> None:
+    one = Node(ONE, TWO)
+    request = [(TWO, RequestBuckets((TWO,)))]
+    assert one.call("receive", TWO, BucketDelta(1, 2, (), ())) == request
+    assert one.call("receive", TWO, BucketDelta(2, 3, (), ())) == []
+    one.call("tick", 1.0)
+    assert one.call("receive", TWO, BucketDelta(3, 4, (), ())) == request
+
+
 def test_entries_of_non_members_are_ignored_or_removed() -> None:
     one = Node(ONE, TWO)
     assert one.call("receive", THREE, FullBucket(THREE, 1, (entry("a"),))) == []
