@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
+from functools import partial
 from typing import Final
 
 import anyio
@@ -26,6 +27,7 @@ from casty_trio._client.contact_connection import ContactConnection
 from casty_trio._client.contact_points import SERVING
 from casty_trio._client.direct_connection import DirectConnection
 from casty_trio._client.runtime import ClientRuntime
+from casty_trio._wire.serialization.refs import is_reply
 from casty_trio.errors import UnknownActorError
 
 SETTLED: Final = 2.0
@@ -128,6 +130,7 @@ class ConnectionRouter:
         self._pins: dict[tuple[str, int], ConnectionPin] = {}  # by type and shard, or by "" and the uid of a node
         # Nodes to which a connection has ended, by uid: how many dials have failed since, and when to dial again.
         self._lost: dict[int, tuple[int, float]] = {}
+        self._removed: set[int] = set()  # the uids in `_connections` that are no longer members
         self._told_at = -math.inf  # the time of the last tell that `to_contact` has routed
         self._closing = False
 
@@ -190,8 +193,36 @@ class ConnectionRouter:
         for uid, connection in list(self._connections.items()):
             if uid in uids and uid not in self._members:  # a node that has left closes the connection itself
                 connection.close("the node cannot be reached, or takes no clients", flush=False)
+            elif uid not in uids and uid not in self._removed:
+                self._removed.add(uid)
+                self._close_when_superseded(connection)
         if self._lost:
             self._runtime.call_later(REDIAL.delay(1, self._runtime.env.rng), self._reopen)
+
+    def _close_when_superseded(self, old: DirectConnection) -> None:
+        """Close the connection to a removed member, once its process has joined again, and no call is open on it.
+
+        That process keeps its local actors. They may still reply on the old connection, and reach this client on a new one.
+        """
+        if old.ended.is_set():
+            self._removed.discard(old.member.uid)
+            return
+
+        if self._has_newer_connection(old.member) and not self._has_open_calls(old):
+            old.close("the node has joined again, and has a newer connection", flush=True)
+        self._runtime.call_later(SETTLED, partial(self._close_when_superseded, old))
+
+    def _has_newer_connection(self, removed: Member) -> bool:
+        current = [self.contact, *(each for uid, each in self._connections.items() if uid in self._members)]
+        peers = [each.link.peer for each in current if each.link is not None]
+        return any((peer.host, peer.port) == removed.address for peer in peers)
+
+    def _has_open_calls(self, connection: DirectConnection) -> bool:
+        """Whether this client, or the node, may still wait for a reply on ``connection``."""
+        runtime = self._runtime
+        if connection.link is not None and runtime.actors.clock() < runtime.asked_until.get(connection.link, 0.0):
+            return True
+        return any(ask.connection is connection for ask in runtime.asks.open.values())
 
     def to_entity(self, shard_type: str, entity_id: str, ask: ClientAsk | None) -> ClientConnection:
         """Choose the connection for a message to an entity: directly to its shard's node if possible, else the contact.
@@ -232,9 +263,11 @@ class ConnectionRouter:
         ``ask`` is None for a tell.
         """
         uid = address.uid
-        if not uid:
+        is_known = uid in self._members or uid in self._connections
+        # A process that has joined again still waits for the replies to the asks of its previous membership.
+        if not uid or (not is_known and is_reply(address.path)):
             place = (address.host, address.port)
-            uid = next((each.uid for each in self._members.values() if each.address == place), 0)
+            uid = next((each.uid for each in self._members.values() if each.address == place), uid)
         connection = self._connections.get(uid)
         if uid not in self._members and connection is not None and connection.link is not None:
             return connection  # the node has left, and finishes its work

@@ -4,10 +4,13 @@ from collections import Counter
 from types import SimpleNamespace
 from typing import Any
 
+import trio
+import trio.testing
+
 from casty_trio import Settings
 from casty_trio._base.interfaces.events import TopologySnapshot
 from casty_trio._base.interfaces.member import Member, MemberStatus
-from casty_trio._client.contact_points import Contact, ContactFinder, accepting_members
+from casty_trio._client.contact_points import NEXT_REDIAL, Contact, ContactFinder, accepting_members
 
 
 def member(number: int, status: MemberStatus = MemberStatus.UP) -> Member:
@@ -106,6 +109,19 @@ def test_failed_contact_point_is_dialled_last() -> None:
     contacts.mark_working(("b", 1))
     assert contacts.candidates() == (("b", 1), ("c", 1), ("a", 1))
     assert contacts.points == (("a", 1), ("b", 1), ("c", 1))
+
+
+def test_dial_that_has_only_lost_the_race_does_not_count_as_failed() -> None:
+    """K3: on a slow network, the second dial starts before the first ends. Its node must be the first in the next round."""
+    contacts = contact_points((("a", 1), ("b", 1), ("c", 1)), 2)
+    first, second, third = contacts.candidates()
+
+    async def dial_slowly(contact):
+        await trio.sleep(1.5 * NEXT_REDIAL)
+
+    contacts._dial = dial_slowly
+    trio.run(lambda: contacts._dial_all({}, is_first=False), clock=trio.testing.MockClock(autojump_threshold=0))
+    assert contacts.candidates() == (second, third, first)
 
 
 def test_further_rounds_dial_only_members_that_stay_and_have_the_role() -> None:

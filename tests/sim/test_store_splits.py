@@ -40,7 +40,7 @@ def test_nodes_that_reach_only_the_store_settle_on_one_side() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", range(200))
+@pytest.mark.parametrize("seed", [5386, *range(200)])
 def test_splits_keep_the_guarantees_in_many_seeds(seed: int) -> None:
     """V3, C12, D6."""
     assert run_plan(store_splits, SWARM.plan(seed)).figures["returned calls"] > 0
