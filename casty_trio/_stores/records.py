@@ -17,6 +17,10 @@ MAX_BLOCKING_FAILURES: Final = 2
 more, it is *postponed* until its next attempt, and holds back only the later messages of its sender. Otherwise, one bad
 tell would stop the timers of its entity and all other senders for an hour."""
 
+CLAIM_WINDOW: Final = 2**26
+"""The largest distance at which two claim numbers count as those of one system; see `StateStore.claim`. A system needs an
+hour of 18 000 claims a second to count that far. The random starts of two systems are that close once in 2**35 cases."""
+
 
 class StateClaim(msgspec.Struct, frozen=True):
     """The right to write the state of one actor, or to change which entities of one shard are running.
@@ -26,7 +30,7 @@ class StateClaim(msgspec.Struct, frozen=True):
             with a slash belong to the system, and their rows are never removed.
         entity_id: id of the entity, or of the actor. Ids and tags have at most 1 000 bytes in UTF-8, and no NUL characters.
             For a shard, it is the number of the shard and the number of shards.
-        number: random number that every commit has to name.
+        number: number that every commit has to name. No other owner has the same number.
         cluster: id of the cluster; 0 without one.
         token: fencing token of the owner, two numbers of 64 bits. In the same cluster, an earlier owner cannot claim again.
         previous: number of the claim that this one renews; 0 if the owner is new. See `StateStore.claim`.

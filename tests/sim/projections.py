@@ -16,8 +16,6 @@ import trio
 
 from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem, Settings
 from casty_trio._actors.behaviors.projection import PersistedEvent
-from casty_trio.errors import OutcomeUnknownError
-from casty_trio.events import ActorRestarted, Event
 from casty_trio.leases import Lease
 from casty_trio.settings import SingletonSettings
 from casty_trio.testing import SimulatedEnv
@@ -111,7 +109,6 @@ class AllProjected(Invariant):
         self._positions: dict[int, None] = {}
         self._repeated = 0
         self._has_last = trio.Event()
-        self._has_sent_last = False
 
     def handle(self, stored: PersistedEvent[Entry]) -> None:
         self._repeated += stored.position in self._positions
@@ -119,15 +116,7 @@ class AllProjected(Invariant):
         if stored.event.is_last:
             self._has_last.set()
 
-    def on_event(self, life: Life, event: Event) -> None:
-        """A known issue: a claim that has taken effect late costs the writer its next change (D2)."""
-        has_lost_change = isinstance(event, ActorRestarted) and isinstance(event.failure, OutcomeUnknownError)
-        if has_lost_change and self._has_sent_last and "writer" in self._server.late_claims:
-            self._server.late_claims.remove("writer")
-            self.writers[life.node].tell(Entry(is_last=True))
-
     async def at_rest(self) -> None:
-        self._has_sent_last = True
         self.writers[self.observer.nodes.names[0]].tell(Entry(is_last=True))
         with trio.move_on_after(CATCH_UP):
             await self._has_last.wait()

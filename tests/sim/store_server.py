@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypeVar, get_args
+from typing import Final, Literal, NamedTuple, TypeAlias, TypeVar, get_args
 
 import trio
 from msgspec.structs import replace
@@ -73,14 +73,12 @@ class StoreServer(AccountStore):
 
     Attributes:
         on_change: called after each call that has changed a row.
-        late_claims: the ids of the entities for which a claim has taken effect after its call had failed.
         systems: the last system that each node has started. Its program sets it before the system starts.
     """
 
     def __init__(self, bench: Bench) -> None:
         super().__init__()
         self.on_change: Callable[[Caller], None] = lambda caller: None
-        self.late_claims: set[str] = set()
         self.systems: dict[str, ClusteredActorSystem] = {}
         self._bench = bench
         self._rng = bench.sim.rng("store")
@@ -133,12 +131,7 @@ class StoreServer(AccountStore):
         now = trio.current_time()
         due, self._late = [each for each in self._late if each[0] <= now], [each for each in self._late if each[0] > now]
         for _, caller, work in due:
-            before = self._claims()
             self._apply(caller, work)
-            self.late_claims.update(entity_id for entity_id, *_ in self._claims() - before)
-
-    def _claims(self) -> set[tuple[Any, ...]]:
-        return set(self.select("SELECT id, kind, cluster, term, number, claim FROM casty_entity"))
 
     def _apply(self, caller: Caller, work: Callable[[Database], T]) -> T:
         changes = self._database.connection.total_changes

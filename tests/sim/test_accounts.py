@@ -71,7 +71,7 @@ BUGS: dict[str, Callable[[], Any]] = {
     "replies do not wait for the commit": lambda: patch.multiple(
         behavior_runner, start_holding=lambda calls: None, stop_holding=lambda: None
     ),
-    "claims reuse one number": lambda: patch.object(StoreCalls, "new_number", lambda self: 7),
+    "claims reuse one number": lambda: patch.object(StoreCalls, "next_number", lambda self: 7),
     "replies are not stored": lambda: patch.object(PendingCommits, "next_commit", _commit_without_replies),
     "a message is deleted before its effect is stored": lambda: patch.object(MemoryStore, "messages", _delete_read_messages),
     "a timer stays after it has fired": lambda: patch.object(ActorInbox, "succeeded", _keep_timer),

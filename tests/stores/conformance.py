@@ -12,6 +12,7 @@ from casty_trio._base.refs.entity import shard_of
 from casty_trio._base.validation import MAX_DURATION
 from casty_trio._cluster.membership.member_table import MemberChange, MemberRow, MemberTable
 from casty_trio._stores.records import (
+    CLAIM_WINDOW,
     LAST_POSITION,
     MAX_BLOCKING_FAILURES,
     NO_MESSAGES,
@@ -136,7 +137,7 @@ async def _check_claims(one: StateStore, other: StateStore) -> None:
 
 async def _check_renewals(one: StateStore, other: StateStore) -> None:
     first = _claim("renewed", 1)
-    second = _claim("renewed", 2)
+    second = _claim("renewed", 2**40)
     await one.claim([first])
     renewal = replace(first, number=3, previous=1)
     for _ in range(2):  # the system repeats a call that has failed
@@ -147,6 +148,18 @@ async def _check_renewals(one: StateStore, other: StateStore) -> None:
     found = await one.claim([replace(renewal, number=4, previous=3), unrelated])
     _require(found == [None, StoredState()], "a claim is refused if the row does not have its previous number any more")
     _require(await other.commit([_state(second, 1, b"1")]) == [True], "a refused renewal changes nothing")
+
+
+async def _check_late_claims(one: StateStore, other: StateStore) -> None:
+    current = _claim("late", 2**62)
+    for _ in range(2):
+        _require(await one.claim([current]) == [StoredState()], "a claim can be repeated")
+    for distance in (1, CLAIM_WINDOW):
+        late = _claim("late", current.number - distance)
+        _require(await one.claim([late]) == [None], "a claim is refused after a later one of its system")
+    _require(await one.commit([_state(current, 1, b"1")]) == [True], "a late claim changes nothing")
+    foreign = _claim("late", current.number - CLAIM_WINDOW - 1)
+    _require(await other.claim([foreign]) != [None], "the claims of different systems have no order")
 
 
 async def _check_commits(one: StateStore, other: StateStore) -> None:
@@ -1006,6 +1019,7 @@ CHECKS: Final = (
     _store_neighbours,
     _check_claims,
     _check_renewals,
+    _check_late_claims,
     _check_commits,
     _check_similar_keys,
     _check_deletion,

@@ -69,7 +69,7 @@ class DurableEntityStore(EntityStore):
 
     async def _claim(self, claim: ShardClaim, previous: int = 0) -> _Ownership:
         key = f"{claim.shard}/{self._num_shards}"
-        row = StateClaim(self._kind, key, self._calls.new_number(), claim.cluster, claim.token, previous, claim.member)
+        row = StateClaim(self._kind, key, self._calls.next_number(), claim.cluster, claim.token, previous, claim.member)
         stored = await self._calls.claim(f"shard {claim.shard} of {self._shard_type}", row)
         self._owned[claim.shard] = _Ownership(claim, row, stored.last_commit)
         return self._owned[claim.shard]

@@ -1,4 +1,4 @@
-"""Late commits: a commit whose connection was lost may arrive later, and must not undo newer changes."""
+"""Late calls: a commit or a claim whose connection was lost may arrive later, and must not undo newer changes."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ import anyio
 import pytest
 from trio.testing import MockClock
 
-from casty_trio import ActorSystem
+from casty_trio import ActorSystem, Entity
 from casty_trio._base.refs.entity import ShardClaim
 from casty_trio._durable.engine.remembered_entity_store import DurableEntityStore
 from casty_trio._durable.shared_data.storage import StoredRows
-from casty_trio._stores.records import StateCommit
+from casty_trio._stores.records import StateClaim, StateCommit, StoredState
 from casty_trio.errors import StaleOwnerError
 from casty_trio.stores import MemoryStore
-from casty_trio.testing import wait_all_tasks_blocked
+from casty_trio.testing import TestSystem, wait_all_tasks_blocked
 from tests.durable.engine.store_calls import store_calls
 from tests.helpers.internals import runtime_of
 
@@ -23,12 +23,17 @@ pytestmark = pytest.mark.anyio
 
 
 class LateStore(MemoryStore):
-    """A store that loses one commit, and performs it when a test calls `perform_late_commit`."""
+    """A store that loses one commit, and performs it when a test calls `perform_late_commit`. It records all claims."""
 
     def __init__(self) -> None:
         super().__init__()
         self.late: Sequence[StateCommit] | None = None
         self.lose_next = False
+        self.claims: list[Sequence[StateClaim]] = []
+
+    async def claim(self, claims: Sequence[StateClaim]) -> list[StoredState | None]:
+        self.claims.append(claims)
+        return await super().claim(claims)
 
     async def commit(self, commits: Sequence[StateCommit]) -> list[bool]:
         if self.lose_next:
@@ -104,3 +109,38 @@ async def test_late_commit_does_not_overwrite_newer_rows(autojump_clock: MockClo
         assert await rows.write({0: b"new"})
         await store.perform_late_commit()
         assert (await rows.claim())[0] == b"new"
+
+
+class Tally(Entity[int]):
+    async def add(self) -> int:
+        self.state += 1
+        return self.state
+
+
+async def test_late_claim_does_not_displace_the_owner_of_its_own_system(autojump_clock: MockClock, caplog) -> None:
+    """D2, D6: the first claim arrives once more after the entity has renewed it, and the lost commit follows."""
+    store = LateStore()
+    async with TestSystem(store=store) as system:
+        system.serve(Tally)
+        tally = system.entity(Tally, "a")
+        assert await tally.add() == 1
+        first_claim = store.claims[-1]
+        store.lose_next = True
+        assert await tally.add() == 2
+        await store.claim(first_claim)
+        await store.perform_late_commit()
+        assert await tally.add() == 3
+        assert "another owner" not in caplog.text
+
+
+async def test_late_claim_does_not_displace_the_owner_of_a_shard(autojump_clock: MockClock) -> None:
+    store = LateStore()
+    async with ActorSystem("shop", store=store) as system:
+        entities, claim = entity_store(system), ShardClaim(0, 1, (1, 1))
+        await entities.claim(claim)
+        first_claim = store.claims[-1]
+        store.lose_next = True
+        await entities.update(claim, ["ann"], [])
+        await store.claim(first_claim)
+        await entities.update(claim, ["bob"], [])
+        assert sorted(await entities.claim(claim)) == ["ann", "bob"]

@@ -71,7 +71,7 @@ def projection_actor(
     async def run(ctx: ActorContext[Any]) -> None:
         last = Progress()  # for a projection without a row
         while True:
-            claim = StateClaim(PROJECTIONS, name, calls.new_number(), member=member())
+            claim = StateClaim(PROJECTIONS, name, calls.next_number(), member=member())
             row = await calls.claim(f"the projection {name!r}", claim)
             current = ProjectionRun(
                 projection, calls, claim, row, read_after((decode_record(row, Progress) or last).position)

@@ -102,7 +102,7 @@ class PendingCommits(list[Outcome]):
 
         Parameters:
             at: time in seconds since 1970.
-            number: random number of the commit.
+            number: number of the commit, from `StoreCalls.next_number`.
         """
         changes = self[:1]
         size = 0

@@ -20,6 +20,12 @@ MUTANTS = [
         ),
     ),
     mutant(
+        "D2-late-claim",
+        "a late claim displaces a later one of its own system",
+        "durable/engine/test_late_commits.py::test_late_claim_does_not_displace_the_owner_of_its_own_system",
+        ("StoreCalls.next_number", "return self._last_number", "return self.new_number()"),
+    ),
+    mutant(
         "D3-locks",
         "a program that reads the files of SQLite ends its locks",
         "stores/test_sqlite_files.py::test_commits_stay_visible_after_the_program_has_read_all_files",
