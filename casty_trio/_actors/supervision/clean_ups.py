@@ -6,6 +6,7 @@ would cancel most of the saves. But a save must not land after the actor's next 
 | The actor | Its clean-up is cancelled |
 | --- | --- |
 | usually | after its *usual time*, such as ``grace`` |
+| stops at the end of its system (L38) | when no clean-up has finished for its usual time, or after `END_GRACES` |
 | is hosted, and its stop is planned (S17) | at the end of its *extra time*, or of its usual time if that is later |
 | is hosted, and another node may start it (S18) | before that start, even within its usual time |
 
@@ -36,6 +37,9 @@ LEAVE_TIMEOUT: Final = "ShardingSettings.leave_timeout"
 
 LAST_SHARE: Final = 0.8
 """The part of ``grace`` that clean-ups get when the time of a leave is used up. By default, the moves then have 1 s."""
+
+END_GRACES: Final = 4
+"""The grace periods for which clean-ups can prolong each other at the end of a system. By default, a leave is as long."""
 
 
 @dataclass(eq=False, slots=True)
@@ -75,6 +79,8 @@ class CleanUps:
     Attributes:
         leave_until: the latest end of an extra time that starts now. A leaving node sets it, to keep time for its moves.
         is_interrupted: whether a cancellation or a second Ctrl-C has ended all extra time.
+        prolong_until: the latest deadline that a clean-up gets because others finish. It is set at the end of the system.
+        finished_at: when a clean-up has last finished at the end of the system, without being cancelled.
         time_until_replaced: returns the seconds after which other nodes may start the hosted actors of this node.
         running: the clean-ups that run now, the oldest first.
         _cancelled: the paths of the actors whose clean-ups were cancelled and are not logged yet, by the text of the error.
@@ -86,6 +92,8 @@ class CleanUps:
     call_later: Callable[[float, Callable[[], None]], object]
     leave_until: float = math.inf
     is_interrupted: bool = False
+    prolong_until: float = -math.inf
+    finished_at: float = -math.inf
     time_until_replaced: Callable[[], float] = lambda: math.inf
     running: dict[CleanUpLimit, None] = field(default_factory=lambda: {})
     _is_review_due: bool = False
@@ -97,6 +105,13 @@ class CleanUps:
         now = current_time()
         latest = max(self.leave_until, now + LAST_SHARE * self.settings.actors.grace)
         return min(now + self.settings.sharding.time_to_work, latest)
+
+    def on_system_ending(self) -> None:
+        """Let the usual time of each clean-up start again whenever another one finishes, because all actors stop now.
+
+        While saves finish, the others probably wait for their turn. A clean-up that hangs alone gets no more time.
+        """
+        self.prolong_until = current_time() + END_GRACES * self.settings.actors.grace
 
     def interrupt(self) -> None:
         """Limit all clean-ups to their usual time, now and in future."""
@@ -113,6 +128,8 @@ class CleanUps:
         del self.running[limit]
         if error:
             self._cancelled.setdefault(error, []).append(limit.path)
+        elif self.prolong_until > -math.inf:
+            self.finished_at = current_time()
 
         # The system may end before the next review.
         if not self.running:
@@ -128,6 +145,11 @@ class CleanUps:
         if self.time_until_replaced() <= 0:
             for limit in self.running:
                 limit.end_before_successor(current_time())
+
+        if self.finished_at > -math.inf:
+            now = current_time()
+            for limit in self.running:
+                limit.prolong(now)
 
         self._log_cancelled()
         self._warn_if_slow()
@@ -171,6 +193,7 @@ class CleanUpLimit:
     started_at: float = field(default_factory=current_time)
     _scope: anyio.CancelScope | None = None
     _replaced_at: float = math.inf
+    _prolonged_until: float = -math.inf
 
     @delay_ctrl_c
     def __post_init__(self) -> None:
@@ -185,7 +208,20 @@ class CleanUpLimit:
 
     @property
     def deadline(self) -> float:
-        return min(max(self.started_at + self._seconds, self.extra_until), self._budget.rest_until, self._replaced_at)
+        usual = self.started_at + self._seconds
+        if not self._all.is_interrupted:
+            usual = max(usual, self._prolonged_until)
+        return min(max(usual, self.extra_until), self._budget.rest_until, self._replaced_at)
+
+    def prolong(self, now: float) -> None:
+        """Count the usual time from the end of the last clean-up that has finished."""
+        until = min(self._all.finished_at + self._seconds, self._all.prolong_until)
+        current = max(self.started_at + self._seconds, self._prolonged_until)
+
+        # Moving thousands of deadlines in each review would slow down the saves, so a deadline moves only when it is near.
+        if until > current and current - now <= self._seconds / 2 + REVIEW_INTERVAL:
+            self._prolonged_until = until
+            self.update()
 
     def apply_to(self, scope: anyio.CancelScope) -> anyio.CancelScope:
         """Let ``scope`` follow the deadline, and return it."""
