@@ -131,6 +131,19 @@ def test_deletion_leaves_nothing_about_a_person(person: Person, way: Way) -> Non
     simulate(scenario, 1)
 
 
+@both_sorts
+def test_entity_that_is_deleted_during_its_passivation_gets_no_stop_message(person: Person) -> None:
+    """D14."""
+
+    async def program(office: Office) -> None:
+        await office.do("ann", "note secret")
+        await office.do("ann", "passivate", "erase")
+        await trio.sleep(1)
+        assert await office.do("ann") == ()
+
+    in_office(person, program, stop_message=Do(("note stopped", "passivate")))
+
+
 def test_projection_gets_the_events_of_entities_that_delete_themselves() -> None:
     """D12, D14."""
 
