@@ -278,7 +278,26 @@ class Replica:
         if growth > 0 and self._memory + growth > MAX_MEMORY:
             raise UsageError(f"{change.key!r} cannot grow: all shared values need more than {MAX_MEMORY >> 20} MiB")
 
-        removed = list(replaced)
+        return self._edit(added, list(replaced))
+
+    def remove_hidden(self) -> list[Edit]:
+        """Remove the values of registers that a later value of this node hides, and return the edits to send.
+
+        A node that sets a register before it has the cluster's values cannot replace them. They would stay forever.
+        """
+        # Only the author of the later value may do this: other nodes get its edits in order, so they never lack both values.
+        hidden = list[EntryId]()
+        for own_id, own in self._all.items():
+            if own_id[0] == self.author and own.kind == "register":
+                hidden += [
+                    entry_id
+                    for entry_id, entry in self.entries(own.key, own.field).items()
+                    if entry.time < own.time and shape_of(entry, own.field) == shape_of(own, own.field)
+                ]
+        return self._edit(None, hidden) if hidden else []
+
+    def _edit(self, added: Entry | None, removed: list[EntryId]) -> list[Edit]:
+        """Add and remove entries in the name of this node, and return the edits."""
         edits = list[Edit]()
         for first in range(0, max(1, len(removed)), MAX_REMOVED):
             number = self.versions.get(self.author, 0) + 1

@@ -99,3 +99,21 @@ async def test_value_that_a_thread_has_read_first_works_on_the_event_loop(use: s
             else:
                 async with sale.changes() as values:
                     assert not await anext(values)
+
+
+@pytest.mark.parametrize("has_store", [True, False])
+def test_register_that_is_set_before_the_join_keeps_no_earlier_values(has_store: bool) -> None:
+    async def scenario(sim: Simulation) -> None:
+        keywords = {"seed_nodes": None, "store": MemoryStore()} if has_store else {}
+        async with cluster(sim, **keywords) as nodes:
+            for name in ("n1", "n2", "n3"):
+                nodes.start(name)
+                system = await nodes.wait_started(name)
+                await system.data.register("last start", str).set(name)
+                await trio.sleep(10)
+
+            for system in nodes.systems.values():
+                assert system.data.register("last start", str).value == "n3"
+                assert len(system._cluster.data._replica.entries("last start")) == 1
+
+    simulate(scenario, 1)

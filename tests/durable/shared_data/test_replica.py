@@ -346,3 +346,17 @@ def test_replica_confirms_the_edits_of_an_author_that_it_has_forgotten() -> None
     replica.receive([Edit(3, 1)])
     replica.forget_authors([3])
     assert replica.versions_for({2: 5, 3: 1, 4: 1}) == {2: 1, 3: 1}
+
+
+def test_only_the_author_of_the_later_value_removes_the_hidden_one() -> None:
+    """Otherwise, the removal could reach a node before the later value, and its register would be empty."""
+    early, late = Node(1), Node(2)
+    late.clock = 5
+    trio.run(early.register.set, 1)
+    trio.run(late.register.set, 2)
+    early.send_own_changes(late)
+    late.send_own_changes(early)
+
+    assert early.replica.remove_hidden() == []
+    early.replica.receive(late.replica.remove_hidden())
+    assert list(early.replica.entries("register")) == [(2, 1)]
