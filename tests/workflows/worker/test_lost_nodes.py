@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from itertools import pairwise
 
 import anyio
@@ -10,9 +11,10 @@ import pytest
 from casty_trio import Backoff, Every, Queue, Workflow, step
 from casty_trio.errors import WorkflowPausedError
 from casty_trio.settings import WorkflowSettings
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import Simulation
 from casty_trio.workflows import WorkflowContext
-from tests.cluster.membership.simulated_clusters import run
+from tests.cluster.membership.simulated_clusters import cluster, run
 from tests.workflows.worker.chores import Chores, add_node, eventually, restart, workers
 
 
@@ -178,3 +180,19 @@ def test_corrected_clock_stops_no_schedule(skew: float) -> None:
             await eventually(lambda: len(ticks) >= 6, 30)
 
     run(scenario)
+
+
+def test_node_warns_once_if_the_clock_of_the_store_is_set_back(caplog: pytest.LogCaptureFixture) -> None:
+    """F16"""
+
+    async def scenario(sim: Simulation) -> None:
+        store = MemoryStore()
+        async with cluster(sim, store=store, seed_nodes=None, on_start=Chores(Queue()).serve_on) as nodes:
+            await nodes.form("n1")
+            await anyio.sleep(5)
+            store._clock.epoch -= 3_600
+            await anyio.sleep(120)
+
+    run(scenario)
+    [warning] = [message for message in caplog.messages if "set back" in message]
+    assert re.search(r"the clock of the store was set back by (359.|3600) s", warning)

@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from typing import Final
 
 from casty_trio._actors.base_runtime import BaseRuntime
+
+MAX_SETBACK: Final = 60.0
+"""The seconds by which the clock of the store may go back without a warning."""
 
 
 class StoreClock:
@@ -19,8 +23,19 @@ class StoreClock:
         self.standing_clock: Callable[[], float] | None = None
         self._runtime = runtime
         self._offset = 0.0
+        self._last_time = -math.inf
 
     def synchronize(self, store_time: float) -> None:
+        # Planning again from the new time would repeat the runs of schedules, so all due times stay as they are.
+        setback = self._last_time - store_time
+        if setback > MAX_SETBACK and self._runtime.repeat_log.allows("setbacks of the store's clock"):
+            text = (
+                "the clock of the store was set back by %.0f s, so schedules, sleeps and retries wait that much longer. "
+                "To let a schedule continue now, pause and resume it"
+            )
+            self._runtime.log.warning(text, setback)
+
+        self._last_time = store_time
         self._offset = store_time - self._runtime.clock()
 
     def now(self) -> float:
