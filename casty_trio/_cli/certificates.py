@@ -1,6 +1,6 @@
 """The command `cert`: creates certificate authorities and certificates.
 
-It needs ``cryptography`` (the extra ``certs``), so this module is only imported when the command runs. Files are
+Importing ``cryptography`` is slow, so this module is only imported when the command runs. Files are
 readable by their owner only, and are never overwritten.
 """
 

@@ -176,16 +176,6 @@ def test_invalid_command_lines_print_the_usage(command: str, capsys: pytest.Capt
     assert "usage: python -m casty_trio" in capsys.readouterr().err
 
 
-def test_missing_cryptography_package_is_named_with_its_extra(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.delitem(sys.modules, "casty_trio._cli.certificates", raising=False)
-    monkeypatch.delattr("casty_trio._cli.certificates", raising=False)
-    monkeypatch.setitem(sys.modules, "cryptography", None)
-    assert 'pip install "casty-trio[certs]"' in error_of(capsys, "cert", "ca", "--out", tmp_path)
-    assert not list(tmp_path.iterdir())
-
-
 def test_cryptography_is_imported_only_when_it_is_needed() -> None:
     code = "import sys, casty_trio, casty_trio.tls; sys.exit('cryptography' in sys.modules)"
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}

@@ -24,7 +24,7 @@ from casty_trio._stores.runs.records import QueueChange, RunCommand, RunQuery
 from casty_trio._wire.transport import messages as wire
 from casty_trio._wire.transport.authentication import SharedSecret
 from casty_trio._wire.transport.frames import HEADER_SIZE, FrameKind, encode_frame
-from casty_trio._wire.transport.session import Dial, HandshakeRefusal, Identity, Session
+from casty_trio._wire.transport.session import Dial, HandshakeRefusal, Identity, Session, SessionState
 from casty_trio._wire.transport.timeout_reason import Delay
 from casty_trio._workflows import hints
 from casty_trio._workflows.handles import requests
@@ -59,7 +59,15 @@ def two_nodes() -> tuple[Session, Session]:
     session = partial(Session, limits=LIMITS, authenticator=SharedSecret(bytes(range(32))))
     one = Identity("shop", "node", "one", 11, "10.0.0.1", 25520, cluster=77)
     two = Identity("shop", "node", "two", 12, "10.0.0.2", 25521, cluster=77)
-    return session(one, dialer=True, nonce=b"d" * 32, dial=Dial(3, 12, 2)), session(two, dialer=False, nonce=b"a" * 32)
+    dialer = session(one, dialer=True, nonce=b"d" * 32, dial=Dial(3, 12, 2), fingerprint=b"")
+    return dialer, session(two, dialer=False, nonce=b"a" * 32, fingerprint=b"f" * 32)
+
+
+def receive(session: Session, frame: bytes) -> None:
+    """Pass a frame of the handshake to a session. The recordings leave out TLS, whose bytes are random."""
+    session.receive_data(frame)
+    if session.state is SessionState.AWAIT_TLS:
+        session.on_encrypted()
 
 
 class Sample(NamedTuple):

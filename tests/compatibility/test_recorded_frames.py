@@ -12,7 +12,7 @@ from casty_trio._wire.transport.frames import HANDSHAKE_KINDS, RUNNING_KINDS, Fr
 from casty_trio._wire.transport.messages import unpack_entity
 from casty_trio._wire.transport.session import PROTOCOL_VERSION, SessionState
 from casty_trio.stores import MemoryStore
-from tests.compatibility.frames import LIMITS, SAMPLES, Line, body_of, read_lines, two_nodes
+from tests.compatibility.frames import LIMITS, SAMPLES, Line, body_of, read_lines, receive, two_nodes
 from tests.compatibility.record import record_calls
 from tests.compatibility.shop import RELEASES, Account, till
 
@@ -40,7 +40,7 @@ def test_both_ends_refuse_a_release_with_another_protocol(release: str) -> None:
     frames, (dialer, acceptor) = dict(read_lines(release, "handshake.txt")), two_nodes()
     dialer.data_to_send()
     for session, kind in [(acceptor, "HELLO"), (dialer, "WELCOME")]:
-        session.receive_data(frames[kind])
+        receive(session, frames[kind])
         code, reason = decode(body_of(session.data_to_send()))
         assert code == "version"
         assert reason.endswith("on all nodes and clients. Stop all nodes before you start new ones")
@@ -55,7 +55,7 @@ def test_newest_recording_has_every_kind_of_frame() -> None:
 def test_both_ends_complete_the_recorded_handshake(release: str) -> None:
     frames, (dialer, acceptor) = dict(read_lines(release, "handshake.txt")), two_nodes()
     for session, kind in [(acceptor, "HELLO"), (dialer, "WELCOME"), (acceptor, "CONFIRM"), (dialer, "READY")]:
-        session.receive_data(frames[kind])
+        receive(session, frames[kind])
     assert (dialer.state, acceptor.state) == (SessionState.READY, SessionState.READY)
 
 
