@@ -10,7 +10,7 @@ import trio.testing
 from casty_trio import Settings
 from casty_trio._base.interfaces.events import TopologySnapshot
 from casty_trio._base.interfaces.member import Member, MemberStatus
-from casty_trio._client.contact_points import NEXT_REDIAL, Contact, ContactFinder, accepting_members
+from casty_trio._client.contact_points import NEXT_DIAL, Contact, ContactFinder, accepting_members
 
 
 def member(number: int, status: MemberStatus = MemberStatus.UP) -> Member:
@@ -117,10 +117,10 @@ def test_dial_that_has_only_lost_the_race_does_not_count_as_failed() -> None:
     first, second, third = contacts.candidates()
 
     async def dial_slowly(contact):
-        await trio.sleep(1.5 * NEXT_REDIAL)
+        await trio.sleep(1.5 * NEXT_DIAL)
 
     contacts._dial = dial_slowly
-    trio.run(lambda: contacts._dial_all({}, is_first=False), clock=trio.testing.MockClock(autojump_threshold=0))
+    trio.run(lambda: contacts._dial_all({}, is_first=True), clock=trio.testing.MockClock(autojump_threshold=0))
     assert contacts.candidates() == (second, third, first)
 
 
