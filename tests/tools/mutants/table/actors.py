@@ -499,6 +499,12 @@ MUTANTS = [
         ("ActorCell.stop", "current_time() + grace", "current_time() + grace + 1"),
     ),
     mutant(
+        "L38-saves",
+        "saves that wait for each other at the end of a system share one grace period",
+        "actors/test_clean_ups_at_the_end.py::test_resources_that_wait_for_each_other_all_save",
+        ("ActorDrain.stop_actors", "clean_ups.on_system_ending()", "None"),
+    ),
+    mutant(
         "L39-ordinary",
         "an exception in an ordinary method stops the actor",
         "node/objects/test_failed_calls_on_both_loops.py::test_exception_ends_only_its_call",
