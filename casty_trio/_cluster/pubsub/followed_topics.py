@@ -258,10 +258,10 @@ class FollowService:
             confirm_delivery(connection, frame.publication, int(topic is not None))
 
 
-def confirm_delivery(connection: PeerConnection, publication: int, count: int) -> None:
+def confirm_delivery(connection: PeerConnection, publication: int, count: int, lost: int = 0) -> None:
     """Tell a publishing node that ``count`` subscribers have received its message with the number ``publication``."""
     with suppress(LinkFullError, LinkClosedError):  # then the publisher waits until its timeout
-        connection.link.write_control(FrameKind.DELIVERED, messages.pack(messages.Delivered(publication, count)))
+        connection.link.write_control(FrameKind.DELIVERED, messages.pack(messages.Delivered(publication, count, lost)))
 
 
 def _unregistered_error(topic: str) -> UnknownActorError:

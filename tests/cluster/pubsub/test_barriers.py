@@ -450,7 +450,9 @@ def test_parties_of_unreachable_nodes_do_not_count() -> None:
     run(scenario)
 
 
-def test_log_says_why_no_party_can_continue(caplog: pytest.LogCaptureFixture) -> None:
+def test_log_says_why_no_party_can_continue(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("casty_trio._cluster.pubsub.topics.MAX_PAGES", 1)
+
     async def scenario(sim: Simulation) -> None:
         async with formed(sim, "n1", "n2") as (nodes, parties):
             pubsub, ref = nodes.systems["n1"].pubsub, TestProbe[str](nodes.systems["n1"]).ref
@@ -463,7 +465,8 @@ def test_log_says_why_no_party_can_continue(caplog: pytest.LogCaptureFixture) ->
             assert parties.ended == [("n2", "WaitTimeoutError")]
 
     run(scenario)
-    assert "n1: no party can continue after its barrier: b/1 cannot be registered: a node has at most 20000" in caplog.text
+    reason = "b/1 cannot be registered under '$barriers': a node has at most 20000"
+    assert f"n1: no party can continue after its barrier: {reason}" in caplog.text
 
 
 # --- The coordinator ends just after a round is complete ----------------------------------------------------------------
