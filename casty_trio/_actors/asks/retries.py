@@ -1,8 +1,8 @@
-"""The rules for retrying an ask of a durable entity: after which errors, with which delays, and for how long."""
+"""The rules for retrying an ask of a durable entity or an `idempotent` call: after which errors, how soon, and how long."""
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, TypeVar
 
 from casty_trio._base.failures import ClosedDuringAskError
 from casty_trio._base.restart_strategies import Backoff
@@ -19,8 +19,10 @@ from casty_trio.errors import (
     UnknownActorError,
 )
 
+E = TypeVar("E", bound=Exception)
+
 REPEATED_ASKS: Final = Backoff(0.1, 2.0)
-"""The delays before an ask of a durable entity is sent again, by `SentEntityAsk.repeat` on a node or `ClientAsks.repeat`."""
+"""The delays of `SentEntityAsk.repeat`, `ClientAsks.repeat` and `ProxyMethod.call_with_retries` before the next attempt."""
 
 REPEAT_FOR: Final = 480.0
 """Seconds after its first attempt in which an ask of a durable entity may be repeated. The entity recognizes a repetition by
@@ -47,6 +49,14 @@ def may_be_repeated(error: Exception, repeated: int, *, watched: bool) -> bool:
     return isinstance(error, OutcomeUnknownError) or (repeated > 0 and isinstance(error, MailboxFullError | OverloadedError))
 
 
+def may_call_again(error: Exception, repeated: int) -> bool:
+    """Whether to retry the call of an `idempotent` method at a sharded actor or a singleton; see `may_be_repeated`."""
+    # A client's call of a singleton can wait in vain for a crashed node that would have relayed it. An unknown actor is
+    # usually a mistake of the program, but not if an earlier attempt has found it.
+    was_not_sent = type(error) is AskError or (repeated > 0 and type(error) is UnknownActorError)
+    return was_not_sent or may_be_repeated(error, repeated, watched=False)
+
+
 def was_not_handled(error: Exception) -> bool:
     """Whether the error of an ask proves that no handler has seen its message."""
     unsent = NotConnectedError | NotJoinedError
@@ -55,7 +65,7 @@ def was_not_handled(error: Exception) -> bool:
     return type(error) is AskError or isinstance(error, unhandled) or is_closed
 
 
-def after_repetition(error: AskError) -> AskError:
+def after_repetition(error: E) -> E | OutcomeUnknownError:
     """Return the error to raise for an ask that was retried, and whose last attempt has failed with ``error``.
 
     An error that means "not handled" becomes an `OutcomeUnknownError`, because an earlier attempt may have been handled.

@@ -49,6 +49,10 @@ class ActorEntries(Generic[K, T, V]):
         """Return the entries of one key, such as the subscribers of a topic, each with its value."""
         return self._by_key.get(key, {})
 
+    def keys_of(self, actor: ActorRef[Any]) -> list[K]:
+        """Return the keys under which an actor has entries."""
+        return [key for key, _ in self._by_actor.get(actor, ())]
+
     def add(self, key: K, entry: T, value: V, ref: ActorRef[Any]) -> bool:
         """Store ``entry`` with ``value`` under ``key``, until the actor behind ``ref`` ends.
 

@@ -10,6 +10,7 @@ from typing import Annotated, Any, Final
 import msgspec
 
 from casty_trio._base.refs.keyed_message import KeyedMessage, without_key
+from casty_trio._base.refs.service_message import ServiceMessage
 
 LAST_TIME: Final = 2**33
 """The latest time in a `TraceContext`, in seconds since 1970. Spans count nanoseconds in 64 bits."""
@@ -65,5 +66,7 @@ def split_context(message: object) -> tuple[TraceContext | None, Any]:
 
 
 def bare_message(message: object) -> Any:
-    """A message as its sender has written it: without an idempotency key, and without a context."""
+    """A message as its sender has written it: without the name of a service, an idempotency key and a context."""
+    if type(message) is ServiceMessage:
+        message = message.message
     return split_context(without_key(message))[1] if isinstance(message, (KeyedMessage, TracedMessage)) else message
