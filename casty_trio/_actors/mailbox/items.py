@@ -50,12 +50,15 @@ class MessagesWaiting(msgspec.Struct, frozen=True):
     Attributes:
         may_start: whether this notice starts an entity that is not running. If not, its node finds the messages later,
             when it searches the store.
+        only_start: whether the store has no messages, and this notice only starts a subscriber again on its next node.
     """
 
     may_start: bool = True
+    only_start: bool = False
 
 
 MESSAGES_WAITING = MessagesWaiting()
+START_AGAIN = MessagesWaiting(only_start=True)
 
 
 @message("casty_trio.InDoubtMessage")
