@@ -46,7 +46,7 @@ def test_actors_run_between_the_slices_of_a_publication_but_later_messages_wait(
     monkeypatch: pytest.MonkeyPatch, breaks: bool
 ) -> None:
     """P1: the last slices also arrive if the connection ends after the first."""
-    monkeypatch.setattr("casty_trio._cluster.pubsub.topic_delivery.SLICE", 1)
+    monkeypatch.setattr("casty_trio._cluster.pubsub.topic_delivery.SLICE_TIME", -1.0)  # no virtual time passes in a slice
 
     async def scenario(sim: Simulation) -> None:
         async with cluster(sim) as nodes:
