@@ -17,6 +17,7 @@ from casty_trio._base.interfaces.shared_data import Entry, Position, ValueChange
 from casty_trio._cluster.membership import messages as cluster
 from casty_trio._cluster.membership.membership_view import MembershipView, Observation, SeenView
 from casty_trio._cluster.receptionist import registry
+from casty_trio._cluster.remote.resender import Handled
 from casty_trio._cluster.sharding import messages as shards
 from casty_trio._cluster.singletons import placement as singleton
 from casty_trio._durable.shared_data import crdt_replica
@@ -97,6 +98,7 @@ add("REFUSE", HandshakeRefusal(code="busy", reason="try later"))
 add("PING", b"12345678", decode=bytes)
 add("PONG", b"12345678", decode=bytes)
 add("GOODBYE", b"the node stops", decode=bytes)
+add("HANDLED", Handled(counts=((b"c" * 32, 3), (b"d" * 32, 0))))
 add("SUBSCRIBE", b"", decode=bytes)
 add("LEAVING", b"", decode=bytes)
 add("RELAY_CHECK", b"", decode=bytes)
