@@ -17,7 +17,7 @@ MEGABYTE = bytes(1024 * 1024)
 @pytest.mark.parametrize("end", ["abandon", "protocol error"])
 @pytest.mark.parametrize("last", [1, 900])
 async def test_no_pong_confirms_messages_that_the_receiver_has_given_up(end: str, last: int) -> None:
-    """L4: the messages of one read are handled in parts, and the writer runs between them."""
+    """W5: the messages of one read are handled in parts, and the writer runs between them."""
     async with running_links() as (one, other):
 
         def give_up() -> None:
