@@ -46,7 +46,7 @@ class InstanceChoice:
             is_ask and _waits_for_caller(instance),
             # 2. The cluster suspects that the instance's node has crashed.
             not remote.is_reachable(instance),
-            # 3. The node does not reply to the pings of this client. It may only be busy.
+            # 3. The node does not reply to the pings of this client, or has no connection to this node. It may only be busy.
             remote.is_silent(instance),
             # 4. The instance loads, or waits for its restart, so the message would wait, too.
             bool(starting) and instance in starting,

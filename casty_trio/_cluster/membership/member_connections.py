@@ -65,6 +65,10 @@ class MemberConnections:
         peer = self.peer_of(uid)
         return peer is not None and peer.uid == uid and peer.connection is None
 
+    def lacks_connection(self, uid: int) -> bool:
+        """Whether ``uid`` is another member, and its connection is broken or has not opened yet."""
+        return self.peer_of(uid) is not None and self.connection_to(uid) is None
+
     def connection_to(self, uid: int) -> PeerConnection | None:
         """The connection to another member, if there is one."""
         member = self.by_uid.get(uid)
