@@ -97,11 +97,13 @@ class Counter(Entity[int], passivation=Passivation(1)):
 class Clerk(Entity[S], passivation=Passivation(1)):
     def __init__(self, outage: set[str], release: frozenset[str]) -> None:
         self.outage = outage
-        self.count = 0
-        self.cache: list[list[str]] = [[] for _ in range(3_000)] if "large cache" in release else []
-        self.is_cached = False
+        self.cache_size = 3_000 if "large cache" in release else 0
         if "logger" in release:
             self.log = logging.getLogger(__name__)
+
+    @cached_property
+    def _cache(self) -> list[list[str]]:
+        return [*([] for _ in range(self.cache_size)), self.state.notes]
 
     @cached_property
     def _notes(self) -> list[str]:
@@ -151,14 +153,11 @@ class Clerk(Entity[S], passivation=Passivation(1)):
 
     def _use_attributes(self, verb: str) -> None:
         if verb == "note in cache":
-            if not self.is_cached:
-                self.cache.append(self.state.notes)
-                self.is_cached = True
-            self.cache[-1].append("cached")
+            self._cache[-1].append("cached")
         elif verb == "count":
-            self.count += 1
+            self.count: int = getattr(self, "count", 0) + 1
         elif verb == "note count":
-            self.state.notes.append(str(self.count))
+            self.state.notes.append(str(getattr(self, "count", 0)))
         elif verb == "lend":
             getattr(self, "drawer", []).append(self.state.notes)
         elif verb == "scribble":
