@@ -273,6 +273,11 @@ class ConnectionRouter:
             return connection  # the node has left, and finishes its work
         return self._pinned(("", uid), self._members.get(uid), ask)
 
+    def is_silent(self, uid: int) -> bool:
+        """Whether this client has a connection to the node ``uid`` on which a PING has got no reply."""
+        connection = self.contact if uid == self._contact_uid else self._connections.get(uid)
+        return connection is not None and connection.link is not None and connection.link.is_silent
+
     def _pinned(self, key: tuple[str, int], member: Member | None, ask: ClientAsk | None) -> ClientConnection:
         """Return the connection for the next message to the destination ``key``, so that its messages stay in order.
 
