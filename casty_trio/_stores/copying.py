@@ -20,6 +20,7 @@ from casty_trio._stores.bulk_access import BulkAccess, Row, open_bulk_access
 from casty_trio._stores.layout import check_layout, refuse_newer_layout
 from casty_trio._stores.sqlite.store import MEMORY, MIGRATIONS, Database
 from casty_trio._stores.state_store import StateStore
+from casty_trio._stores.system_records import SERVED_TYPES
 from casty_trio.errors import SettingsError
 
 Progress: TypeAlias = Callable[[str, int, int], None]
@@ -62,7 +63,7 @@ ACTIVITY_NOTE: Final = (
 )
 
 COUNTERS: Final = frozenset({"casty_age", "casty_removed"})
-"""The tables that may have rows in an empty store."""
+"""The tables that may have rows in an empty store. So may ``casty_entity``, where nodes record their types."""
 
 LAYOUT: Final = len(MIGRATIONS)
 
@@ -127,7 +128,7 @@ def copy_store(source: StateStore, target: StateStore, *, messages: bool, now: f
 
     def fill() -> None:
         _check_empty(writer, tables)  # again, now that nobody else can write
-        for name in (*COUNTERS, *NOT_COPIED - {"casty_store"}):
+        for name in ("casty_entity", *COUNTERS, *NOT_COPIED - {"casty_store"}):
             writer.execute(f"DELETE FROM {name}")
         system = reader.execute("SELECT system, 0, 0, '' FROM casty_cluster")
         writer.insert("casty_cluster", ("system", "version", "id", "secrets"), system)
@@ -164,7 +165,8 @@ def copy_store(source: StateStore, target: StateStore, *, messages: bool, now: f
 
 def _check_empty(writer: BulkAccess, tables: Iterable[Table]) -> None:
     for name in (*(table.name for table in tables), "casty_member"):
-        if name not in COUNTERS and writer.execute(f"SELECT 1 FROM {name} LIMIT 1"):
+        is_data = f"kind <> '{SERVED_TYPES}'" if name == "casty_entity" else "true"
+        if name not in COUNTERS and writer.execute(f"SELECT 1 FROM {name} WHERE {is_data} LIMIT 1"):
             raise SettingsError(f"the target is not empty ({name} has rows): copy into a new file, database or schema")
 
 

@@ -21,7 +21,10 @@ PROJECTIONS: Final = "named projection"
 DELETED_EVENTS: Final = ("event retention", "deleted")
 """Kind and id of the row that contains, for each kind of actors, the highest position that its retention has deleted."""
 
-KINDS: Final = (PROJECTIONS, DELETED_EVENTS[0])
+SERVED_TYPES: Final = "served type"
+"""The kind of the rows that describe the stored classes of each type. The id of a row is the name of the type."""
+
+KINDS: Final = (PROJECTIONS, DELETED_EVENTS[0], SERVED_TYPES)
 
 MAX_CLAIMS: Final = 10
 """The maximum number of attempts of `update_record`, when other nodes keep claiming the same row."""

@@ -10,6 +10,7 @@ import anyio
 
 from casty_trio import ActorContext, ActorRef, Behavior, Behaviors
 from casty_trio._stores.records import StateClaim, StateCommit, StoredEvent, StoredMessage, StoredState
+from casty_trio._stores.system_records import SERVED_TYPES
 from casty_trio.stores import MemoryStore
 
 __all__ = ["Balance", "Command", "Deposit", "Fail", "FaultyStore", "account", "account_entity", "deposit"]
@@ -90,6 +91,8 @@ class FaultyStore(MemoryStore):
 
     async def commit(self, commits: Sequence[StateCommit]) -> list[bool]:
         self._check()
+        if commits[0].claim.kind == SERVED_TYPES:  # the faults are meant for the changes of actors
+            return await super().commit(commits)
         await self.open_gate.wait()
         self.commits += 1
         failure = self.failures.pop(0) if self.failures else None

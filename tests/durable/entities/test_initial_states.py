@@ -12,7 +12,7 @@ import msgspec
 import pydantic
 import pytest
 
-from casty_trio import ApplicationError, Entity
+from casty_trio import ApplicationError, Entity, message
 from casty_trio.stores import MemoryStore
 from casty_trio.testing import TestSystem
 from tests.helpers.event_loops import long_on_asyncio
@@ -167,6 +167,7 @@ async def test_generated_value_of_a_new_private_attribute_survives_a_restart() -
     store = MemoryStore()
     previous, current = (pydantic.create_model("Session", __base__=base) for base in (WithModel, WithPrivateAttribute))
     await call(store, login_class(previous), "token")
+    message(f"{previous.__module__}:Session", removed_fields=["token"])(current)
     assert await call(store, login_class(current), "token") == await call(store, login_class(current), "token")
 
 

@@ -351,6 +351,9 @@ class EntityPrograms(RuleBasedStateMachine):
 
     @rule(release=RELEASES)
     def deploy(self, release: frozenset[str]) -> None:
+        if release.intersection(OPTIONAL_FIELDS) - self.model.release:  # removing a field as well would look like a rename
+            release |= self.model.release
+
         async def restart() -> None:
             await self.running.aclose()
             self.system = await self.running.enter_async_context(TestSystem(store=self.store))

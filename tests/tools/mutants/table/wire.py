@@ -237,4 +237,16 @@ MUTANTS = [
         "durable/entities/test_kept_states.py::test_change_that_leaves_the_same_bytes_is_refused_and_not_dropped",
         ("StateCodec.encode_with_copy", "is_equal(value, copy)", "True"),
     ),
+    mutant(
+        "W16",
+        "a release with a renamed field runs",
+        "durable/entities/test_type_records.py::test_renamed_field_is_refused_until_it_has_an_upcaster",
+        ("find_change", "before.has_fields", "False"),
+    ),
+    mutant(
+        "W16-class",
+        "a renamed entity class starts empty",
+        "durable/entities/test_type_records.py::test_renamed_class_is_refused_until_it_has_a_name",
+        ("TypeRecords._refuse_renamed_class", "old.module == new.module", "False"),
+    ),
 ]
