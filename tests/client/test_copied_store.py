@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+import shutil
 import sqlite3
 from contextlib import closing
 from pathlib import Path
@@ -91,6 +92,7 @@ async def test_sync_client_and_commands_name_the_cause(tmp_path: Path, capsys: p
         await node.wait_for(1)
         with closing(sqlite3.connect(store)) as database:
             database.execute("VACUUM INTO ?", [copy])
+        shutil.copy(f"{store}-secret", f"{copy}-secret")
         await until(lambda: run_sql(store, COUNTER)[0][0] > run_sql(copy, COUNTER)[0][0] + 1, 20)
         await trio.to_thread.run_sync(use_copy)
 

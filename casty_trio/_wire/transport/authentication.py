@@ -32,6 +32,12 @@ _LABEL: Final = b"casty_trio proof of the "
 
 _REMEDY: Final = "make one with 'python -m casty_trio secret', and keep it in a file or the environment"
 
+UNREADABLE_SECRET: Final = (
+    "this process cannot read the secret of the store. With SQLite, it is beside the database, in the file that ends with "
+    "-secret, and only for users who may write the database. A copy of the database lacks it. If the nodes have lost that "
+    "file, run 'casty-trio state rotate-secret'"
+)
+
 
 class Authenticator:
     """Accepts every peer: for nodes without credentials, and for peers that TLS has checked. Subclasses demand a proof.
@@ -109,9 +115,10 @@ class SharedSecret(Authenticator):
 
         A token is an HMAC. It does not reveal the secret, and is useless in a handshake.
         """
+        # 0.1.0 has logged its tokens. They were derived with another text, so old logs open nothing.
         macs = [keyed.copy() for keyed in self._keyed]
         for mac in macs:
-            mac.update(b"casty_trio token of the admin app")
+            mac.update(b"casty_trio token 2 of the admin app")
         return [mac.hexdigest()[:48] for mac in macs]
 
 

@@ -1,0 +1,82 @@
+"""Keeps the secrets of a cluster in a file beside its SQLite database, such as ``shop.db-secret``.
+
+Whoever has a secret can call each actor. But more users may read a database than write it: the file of Django usually has
+the mode 0644, and so has a backup. The mode of the database is not ours to change, so the secrets get a file of their own,
+which only the writers of the database can read.
+
+Windows has no such modes. There, the file gets the permissions of its folder.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import tempfile
+from contextlib import suppress
+from pathlib import Path
+
+
+def has_mere_readers(database: str) -> bool:
+    """Whether some users may read the file ``database``, but not write it."""
+    mode = Path(database).stat().st_mode
+    return bool(mode & 0o044 & ~_mode_for_writers(mode))
+
+
+def read_secrets(database: str) -> tuple[str, ...]:
+    """Return the secrets beside the file ``database``; none if their file is missing.
+
+    Raises:
+        PermissionError: this process may not read them.
+    """
+    path = Path(f"{database}-secret")
+    try:
+        return tuple(path.read_text("utf-8-sig").split())
+    except FileNotFoundError:
+        return ()
+    except PermissionError:
+        advice = "give it the owner and the group of the database, and let that group read it if it may write the database"
+        raise PermissionError(f"{path} has the secret of the cluster, and this process may not read it: {advice}") from None
+
+
+def write_secrets(database: str, secrets: tuple[str, ...]) -> None:
+    """Replace the secrets beside the file ``database``, and adapt their permissions to it. Hold its write lock meanwhile."""
+    path = Path(f"{database}-secret")
+    status = Path(database).stat()
+    if read_secrets(database) == secrets and (not secrets or _fits(path.stat(), status)):
+        return
+
+    # Readers take no lock, so the new file is complete before it gets its name. Only its owner can open it until then.
+    descriptor, name = tempfile.mkstemp(prefix=f"{path.name}.", dir=path.parent)
+    try:
+        with open(descriptor, "w", encoding="utf-8") as file:
+            file.writelines(f"{each}\n" for each in secrets)
+            file.flush()
+            _share_with_writers(descriptor, status)
+            os.fsync(descriptor)
+        Path(name).replace(path)
+    finally:
+        Path(name).unlink(missing_ok=True)
+
+
+def _mode_for_writers(mode: int) -> int:
+    """Return a mode that admits the owner, and also the group and the others if ``mode`` lets them write."""
+    writers = mode & 0o022
+    return 0o600 | writers | writers << 1
+
+
+def _fits(file: os.stat_result, database: os.stat_result) -> bool:
+    return (file.st_mode & 0o777, file.st_gid) == (_mode_for_writers(database.st_mode), database.st_gid)
+
+
+def _share_with_writers(descriptor: int, database: os.stat_result) -> None:
+    if sys.platform == "win32":
+        return
+
+    # Only root can give a file away. It has to, or a single start with sudo would lock out the owner of the database.
+    with suppress(OSError):
+        os.fchown(descriptor, database.st_uid if os.geteuid() == 0 else -1, database.st_gid)
+
+    # A user who is not in the group of the database cannot choose that group. Their own group must not get the access.
+    has_group = os.fstat(descriptor).st_gid == database.st_gid
+    with suppress(OSError):  # some file systems, such as FAT, have no modes
+        os.fchmod(descriptor, _mode_for_writers(database.st_mode) & (0o777 if has_group else 0o707))
