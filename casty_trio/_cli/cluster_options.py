@@ -41,17 +41,21 @@ def add_cluster_options(parser: argparse.ArgumentParser, nodes: str, nodes_help:
     place.add_argument("--discovery", metavar="KIND:NAME", help=discovery)
 
     credentials = parser.add_argument_group("authentication")
-    secret = credentials.add_mutually_exclusive_group()
-    twice = "While you replace the secret, give this option twice: the new secret, then the old one"
-    file = f"read the cluster's shared secret from this file (default: the variable CASTY_SECRET, or the store). {twice}"
-    secret.add_argument("--secret-file", type=Path, action="append", default=[], metavar="FILE", help=file)
-    variable = f"read the cluster's shared secret from this environment variable. {twice}"
-    secret.add_argument("--secret-env", action="append", default=[], metavar="VARIABLE", help=variable)
+    add_secret_options(credentials)
     certificate = "use TLS, with the certificate in this PEM file; needs --key and --ca"
     credentials.add_argument("--cert", type=Path, metavar="FILE", help=certificate)
     credentials.add_argument("--key", type=Path, metavar="FILE", help="PEM file with the private key for --cert")
     authorities = "PEM file with the certificate authorities whose TLS certificates are trusted"
     credentials.add_argument("--ca", type=Path, metavar="FILE", help=authorities)
+
+
+def add_secret_options(group: argparse._ArgumentGroup) -> None:  # pyright: ignore[reportPrivateUsage] # it has no other name
+    secret = group.add_mutually_exclusive_group()
+    twice = "While you replace the secret, give this option twice: the new secret, then the old one"
+    file = f"read the cluster's shared secret from this file (default: the variable CASTY_SECRET, or the store). {twice}"
+    secret.add_argument("--secret-file", type=Path, action="append", default=[], metavar="FILE", help=file)
+    variable = f"read the cluster's shared secret from this environment variable. {twice}"
+    secret.add_argument("--secret-env", action="append", default=[], metavar="VARIABLE", help=variable)
 
 
 def address(text: str) -> tuple[str, int]:
@@ -62,13 +66,11 @@ def address(text: str) -> tuple[str, int]:
         raise argparse.ArgumentTypeError(f"{text!r} is not host:port") from None
 
 
-def read_credentials(options: argparse.Namespace, env: Env) -> dict[str, Any]:
-    """Read the secret and the certificates that the command line names, as arguments for a node or client.
-
-    Without an option, the secret is in the variable ``CASTY_SECRET``, if there is one.
+def read_secrets(options: argparse.Namespace, env: Env) -> list[str]:
+    """Read the secrets that the command line names. Without an option, that is the variable ``CASTY_SECRET``, if it is set.
 
     Raises:
-        SettingsError: a secret is missing or empty, or the certificates cannot be used.
+        SettingsError: a secret is missing or empty.
     """
     # Line ends are converted as by `Path.read_text`, with which a program reads the same file.
     secrets = [
@@ -81,10 +83,20 @@ def read_credentials(options: argparse.Namespace, env: Env) -> dict[str, Any]:
     for where, secret in secrets:
         if not secret.strip():
             raise SettingsError(f"there is no secret in {where}")
+    return [secret for _, secret in secrets]
+
+
+def read_credentials(options: argparse.Namespace, env: Env) -> dict[str, Any]:
+    """Read the secret and the certificates that the command line names, as arguments for a node or client.
+
+    Raises:
+        SettingsError: a secret is missing or empty, or the certificates cannot be used.
+    """
+    secrets = read_secrets(options, env)
     files = (options.cert, options.ca, options.key)
     if any(files) and not all(files):
         raise SettingsError("--cert, --key and --ca belong together: give all three, or none")
-    return {"secret": [secret for _, secret in secrets] or None, "tls": Config.from_paths(*files) if all(files) else None}
+    return {"secret": secrets or None, "tls": Config.from_paths(*files) if all(files) else None}
 
 
 def run_client_command(

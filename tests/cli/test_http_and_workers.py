@@ -11,7 +11,8 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, redirect_stdout, suppress
+from io import StringIO
 from pathlib import Path
 from typing import TypeVar
 
@@ -81,7 +82,13 @@ class Node:
         return self.logged(r"are at http://[\d.]+:(\d+)/", count)
 
     def bearer(self) -> str:
-        """The header with the token in the first link that was printed."""
+        """The header with the token in the first link that was printed, or else in that of the command."""
+        if (self.folder / "db").exists():
+            self.logged("casty-trio login-link")
+            with redirect_stdout(StringIO()) as link:
+                assert main(["login-link", "--system=shop", f"--store={self.folder / 'db'}"]) == 0
+            assert "token=" not in self.log
+            return "Bearer " + link.getvalue().strip().partition("=")[2]
         return "Bearer " + self.logged(r"dashboard at http://127.0.0.1:\d+/\?token=([\w-]+)")[0]
 
     def get(self, path: str, port: str = "", **headers: str) -> tuple[int, str]:

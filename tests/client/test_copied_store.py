@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import socket
 import shutil
+import socket
 import sqlite3
 from contextlib import closing
 from pathlib import Path

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import re
+from contextlib import redirect_stderr
+from io import StringIO
 from pathlib import Path
 from typing import Any
 
@@ -105,11 +107,17 @@ async def test_strangers_get_only_probes_and_metrics_without_ids_and_states(enti
             assert (response.status_code, "hidden" in response.text) == (200, False)
 
 
-async def logged_link(app: ASGIApp, caplog: pytest.LogCaptureFixture, path: str = "/") -> str:
-    """The link that an app logs when it refuses a request."""
+class Terminal(StringIO):
+    def isatty(self) -> bool:
+        return True
+
+
+async def shown_link(app: ASGIApp, caplog: pytest.LogCaptureFixture, path: str = "/") -> str:
+    """The link that an app prints or logs when it refuses a request, if it runs in a terminal."""
     caplog.clear()
-    assert (await connect(app).get(path, headers={"Host": "stranger.example"})).status_code == 401
-    [link] = re.findall(r"dashboard at (\S+)", caplog.text)
+    with redirect_stderr(Terminal()) as terminal:
+        assert (await connect(app).get(path, headers={"Host": "stranger.example"})).status_code == 401
+    [link] = re.findall(r"dashboard at (\S+)", caplog.text + terminal.getvalue())
     return str(link)
 
 
@@ -119,22 +127,53 @@ async def accepts(app: ASGIApp, link: str) -> bool:
 
 async def test_app_without_a_token_logs_a_link_that_logs_in(caplog: pytest.LogCaptureFixture) -> None:
     http = connect(app := mounted())
-    link = await logged_link(app, caplog, "/ops/admin/")
+    link = await shown_link(app, caplog, "/ops/admin/")
     assert link.startswith("http://127.0.0.1:8558/ops/admin/?token=")  # not at the host that the stranger has named
     assert destination(await http.get(link)) == "http://127.0.0.1:8558/ops/admin/"
     assert (await http.get("/ops/admin/nothing")).status_code == 404
 
 
 async def test_generated_token_is_a_bearer_token(caplog: pytest.LogCaptureFixture) -> None:
-    token = (await logged_link(app := web.admin_app(), caplog)).partition("=")[2]
+    token = (await shown_link(app := web.admin_app(), caplog)).partition("=")[2]
     assert (await connect(app).get("/api/nothing", headers={"Authorization": f"Bearer {token}"})).status_code == 404
 
 
-async def test_app_of_a_running_node_logs_its_token_immediately(
+async def test_app_of_a_running_node_prints_its_token_to_the_terminal_immediately(
     entity_system: TestSystem, caplog: pytest.LogCaptureFixture
 ) -> None:
-    app = web.admin_app(entity_system)
-    assert await accepts(app, re.findall(r"/\?token=\w+", caplog.text)[0])
+    with redirect_stderr(Terminal()) as terminal:
+        app = web.admin_app(entity_system)
+    assert await accepts(app, re.findall(r"/\?token=\w+", terminal.getvalue())[0])
+    assert "token=" not in caplog.text
+
+
+async def test_without_a_terminal_the_log_names_a_command_instead_of_the_token(
+    entity_system: TestSystem, caplog: pytest.LogCaptureFixture, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """M3."""
+    await connect(web.admin_app(entity_system)).get("/")
+    assert f"casty-trio login-link http://127.0.0.1:8558/ --system {entity_system.name}" in caplog.text
+    assert "token=" not in caplog.text + "".join(capsys.readouterr())
+
+
+async def test_token_that_is_logged_before_the_start_ends_with_it(
+    entity_system: TestSystem, caplog: pytest.LogCaptureFixture
+) -> None:
+    systems = [None]
+    link = await shown_link(app := web.admin_app(lambda: systems[-1]), caplog)
+    systems.append(entity_system)
+    assert not await accepts(app, link)
+
+
+async def test_link_leaves_no_token_for_the_access_log_of_the_server() -> None:
+    app, logged = mounted(token=TOKEN), []
+
+    async def server(scope: Scope, receive: Receive, send: Send) -> None:
+        await app(scope, receive, send)
+        logged.append(scope["query_string"])
+
+    assert await accepts(server, f"/ops/admin/entity?id=a&token={TOKEN}")
+    assert logged == [b"id=a"]
 
 
 async def test_nodes_and_clients_of_one_store_generate_one_token(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -144,18 +183,18 @@ async def test_nodes_and_clients_of_one_store_generate_one_token(tmp_path: Path,
         ClusterClient(system_name="shop", store=tmp_path / "db") as client,
         ClusteredActorSystem("shop", store=tmp_path / "other") as other,
     ):
-        link = await logged_link(web.admin_app(first), caplog)
+        link = await shown_link(web.admin_app(first), caplog)
         assert [await accepts(web.admin_app(each), link) for each in (second, client, other)] == [True, True, False]
 
 
 async def test_generated_token_is_valid_as_long_as_the_secret(caplog: pytest.LogCaptureFixture) -> None:
     apps = [web.admin_app(ClusteredActorSystem("shop", secret=each)) for each in (SECRET, [NEW_SECRET, SECRET], NEW_SECRET)]
-    link = await logged_link(apps[0], caplog)
+    link = await shown_link(apps[0], caplog)
     assert [await accepts(app, link) for app in apps] == [True, True, False]
 
 
 async def test_process_without_a_secret_says_that_its_token_is_its_own(caplog: pytest.LogCaptureFixture) -> None:
-    link = await logged_link(web.admin_app(ClusteredActorSystem("shop")), caplog)
+    link = await shown_link(web.admin_app(ClusteredActorSystem("shop")), caplog)
     assert "only in this process" in caplog.text
     assert not await accepts(web.admin_app(ClusteredActorSystem("shop")), link)
 
@@ -163,7 +202,7 @@ async def test_process_without_a_secret_says_that_its_token_is_its_own(caplog: p
 async def test_given_token_replaces_the_generated_one_and_is_not_logged(
     entity_system: TestSystem, caplog: pytest.LogCaptureFixture
 ) -> None:
-    link = await logged_link(web.admin_app(entity_system), caplog)
+    link = await shown_link(web.admin_app(entity_system), caplog)
     caplog.clear()
     assert not await accepts(web.admin_app(entity_system, token=TOKEN), link)
     assert "dashboard at" not in caplog.text

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import selectors
 import socket  # noqa: TID251 - the socket is opened before the event loop runs
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -44,7 +45,7 @@ def add_http_options(parser: argparse.ArgumentParser) -> None:
     group.add_argument("--http", type=_address, metavar="HOST:PORT", help=served)
     token = (
         f"read the password of the dashboard from this file (default: the variable {TOKEN_VARIABLE}; without it, the node "
-        "generates a password, and prints a login link)"
+        "generates a password, which the command login-link prints)"
     )
     group.add_argument("--http-token-file", type=Path, metavar="FILE", help=token)
     actions = (
@@ -106,14 +107,14 @@ class HttpServer:
         return f"http://{format_address(*self._address)}/"
 
     def announce_link(self, announce: Callable[[str], object], system: ClusteredActorSystem) -> None:
-        """Print a login link for the dashboard through ``announce``, unless the user has configured an access token.
+        """Print how to log in to the dashboard, unless the user has configured an access token.
 
         The system has to run, because the token may depend on its store.
         """
         tokens: Tokens = self._app.state.tokens
         host, port = self._address
         if tokens.are_generated:
-            announce(tokens.invitation(system, f"http://{format_address(LOOPBACK_OF.get(host, host), port)}/"))
+            tokens.invite(system, f"http://{format_address(LOOPBACK_OF.get(host, host), port)}/", announce, sys.stdout)
 
     async def serve(self, listener: socket.socket, has_ended: anyio.Event) -> None:
         """Serve HTTP requests until the event is set, and close the socket. An error ends only its own connection."""

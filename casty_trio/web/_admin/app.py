@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Callable
 
 from starlette.applications import Starlette
@@ -42,8 +43,8 @@ def admin_app(
         system: the node or client, or a function that returns it, or None while there is none. By default, the app takes it
             from the state that the lifespan of your app yields.
         token: a random string of at least 16 characters. Programs send it as a bearer token, and browsers log in with it.
-            By default, the app generates one, and logs a link with it when it refuses a request. All workers and nodes
-            with the same store or secret generate the same token.
+            By default, all workers and nodes with the same store or secret generate the same token. ``casty-trio
+            login-link`` prints a link with it. So does the app when it refuses a request, if it runs in a terminal.
         protected: whether your program or a proxy checks the users, so that the app generates no token. Dependencies of
             FastAPI do not apply to a mounted app; middleware does.
         actions: whether users may retry and discard messages, resume and cancel workflows, and drain and down nodes.
@@ -74,7 +75,7 @@ def admin_app(
     if login is not None:
         routes.append(Route("/login", login.log_in, methods=["POST"]))
         if isinstance(system, Observed) and tokens.of_cluster(system):
-            log.warning("%s", tokens.invitation(system, "<its address>/"))  # only a request reveals the address
+            tokens.invite(system, "<its address>/", log.warning, sys.stderr)  # only a request reveals the address
     guard = Middleware(Guard, login=login, actions=actions)
     routes.append(Mount("", _RelativeRouter(_guarded_routes(admin), redirect_slashes=False), middleware=[guard]))
     app = Starlette(routes=routes, middleware=[Middleware(AddHeaders)], exception_handlers={CastyError: _explain})

@@ -38,7 +38,7 @@ WRONG_TOKEN: Final = "the token is missing or wrong: send the header 'Authorizat
 
 GIVEN_HINT: Final = "The nodes got this token at their start."
 
-GENERATED_HINT: Final = "The log of this server shows a link with the token."
+GENERATED_HINT: Final = "The terminal or the log of this server shows how to get a link with the token."
 
 OTHER_SITE: Final = (
     "the request comes from a page of another site: open the dashboard itself. If you did, let your proxy pass on "
@@ -101,7 +101,10 @@ class Login:
         is_reading = request.scope.get("method") in READING
         keys = self._keys(request)
         if is_reading and (key := _matching(keys, request.query_params.get("token", ""))):
-            return self._admit(request, key, _own_address(request))  # the token leaves the address bar
+            # The token leaves the address bar. It leaves the scope, too, from which the server writes its access log.
+            target = _own_address(request)
+            request.scope["query_string"] = target.partition("?")[2].encode()
+            return self._admit(request, key, target)
         scheme, _, token = request.headers.get("authorization", "").partition(" ")
         if (scheme.lower() == "bearer" and _matching(keys, token)) or any(self._has_cookie(request, key) for key in keys):
             return None

@@ -3,12 +3,17 @@
 A load balancer or a web server may send each request to another process. So a generated token is derived from the secret of
 the cluster, and all nodes and clients get the same one. The token does not reveal the secret. Only a process without a
 secret uses a random token.
+
+Many people and services read a log, and keep it for long. So a derived token, which outlasts the process, is never logged.
 """
 
 from __future__ import annotations
 
 import math
-from typing import Final
+import shlex
+import sys
+from collections.abc import Callable
+from typing import Final, TextIO
 
 from casty_trio._base.env import RealEnv
 from casty_trio._base.logs import Log, library_logger
@@ -21,7 +26,7 @@ MIN_TOKEN: Final = 16
 """The minimum length of a token. Nothing limits the login attempts, so it must be too long to guess."""
 
 LINK_PERIOD: Final = 600.0
-"""The minimum number of seconds between two log lines with the same login link. Any refused request can cause one."""
+"""The minimum number of seconds between two announcements of the same login link. Any refused request can cause one."""
 
 ONLY_HERE: Final = "valid only in this process; if there are several, give all of them the same token"
 
@@ -55,7 +60,8 @@ class Tokens:
 
     def valid(self, system: Observed | None) -> list[str]:
         """Return all tokens that the app accepts now. Login links use the first one."""
-        return [*self.of_cluster(system), self._own]
+        # The random token may be in the log, so it ends as soon as there is a derived one.
+        return self.of_cluster(system) or [self._own]
 
     def of_cluster(self, system: Observed | None) -> list[str]:
         """Return the tokens that are derived from the cluster's secret, so that all its processes accept them.
@@ -71,24 +77,32 @@ class Tokens:
             connector = system._cluster.node.connector  # pyright: ignore[reportPrivateUsage] # as above
         return connector.derive_tokens()
 
-    def invitation(self, system: Observed | None, url: str) -> str:
-        """A line with the link that logs a browser in. Only for generated tokens.
+    def invite(self, system: Observed | None, url: str, log_line: Callable[[str], object], output: TextIO | None) -> None:
+        """Show how a browser logs in: with the link, or with the command that prints it. Only for generated tokens.
 
         Parameters:
             system: the node or client of the app.
             url: the address of the dashboard. It must not come from a header: a stranger could name a host of their own.
+            log_line: writes a line that may reach a log.
+            output: gets the link with a derived token, if it is a terminal.
         """
-        token = self.valid(system)[0]
-        return f"log in to the dashboard at {url}?token={token}" + (f" ({ONLY_HERE})" if token == self._own else "")
+        derived = self.of_cluster(system)
+        if system is None or not derived:
+            log_line(f"log in to the dashboard at {url}?token={self._own} ({ONLY_HERE})")
+        elif output is not None and output.isatty():
+            print(f"log in to the dashboard at {url}?token={derived[0]}", file=output, flush=True)
+        else:
+            command = shlex.join(["casty-trio", "login-link", url, "--system", system.name])
+            log_line(f"for a login link to the dashboard, run this with the nodes' --store or --secret-file: {command}")
 
     def log_invitation(self, system: Observed | None, url: str) -> None:
-        """Log the login link for the dashboard at ``url``.
+        """Call `invite` for the library's log and standard error.
 
-        Nothing is logged if the program has given the token, or if the link was logged recently.
+        Nothing happens if the program has given the token, or if the same link was announced recently.
         """
         token = self.valid(system)[0]
         now = self._env.wall_time()
         if self.are_generated and (token != self._logged_token or now >= self._logged_at + LINK_PERIOD):
             self._logged_token = token
             self._logged_at = now
-            log.warning("%s", self.invitation(system, url))
+            self.invite(system, url, log.warning, sys.stderr)

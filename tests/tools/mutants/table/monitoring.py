@@ -68,6 +68,12 @@ MUTANTS = [
         ("Login.intercept", "self._has_cookie(request, key)", "True"),
     ),
     mutant(
+        "M3-log",
+        "a token that outlasts the process goes to an output that is no terminal",
+        "web/test_admin_app.py::test_without_a_terminal_the_log_names_a_command_instead_of_the_token",
+        ("Tokens.invite", "output.isatty()", "True"),
+    ),
+    mutant(
         "M3-prefix",
         "the login form sends the token to the application at the root of a proxy",
         "web/test_admin_app.py::test_login_stays_below_its_prefix",
