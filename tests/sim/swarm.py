@@ -33,7 +33,7 @@ END = "<!-- end of simulation -->"
 DEFAULT_PROGRAM = "tests.sim.clustered:clustered_with_crashes"
 """The setup that is used without ``--program``."""
 
-SWARM = Swarm()
+SWARM = Swarm(cuts=0.5)
 """The swarm that is used without ``--swarm``."""
 
 REPLAY_EVERY = 50

@@ -7,7 +7,7 @@ combination of faults, not only in their times.
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
@@ -148,6 +148,15 @@ class _FaultGenerator:
         rate = self.rng.choice((4_000.0, 20_000.0))
         return faults.SlowReader(at, self.node(), window, rate, self.seconds())
 
+    def cuts(self, until: float) -> Iterator[Step]:
+        """Series of cuts between two nodes. The later ones hit the next handshake, or the tells that are sent again."""
+        at = FORMING
+        while (at := round(at + self.rng.expovariate(0.5), 2)) < until - 1:
+            ends = self.two()
+            for number in range(self.rng.choice((1, 2, 3))):
+                source, target = self.rng.sample(ends, 2)
+                yield faults.CutAtByte(round(at + 0.15 * number, 2), source, target, self.rng.randrange(1, 1_500))
+
     def node(self) -> str:
         return self.rng.choice(self.names)
 
@@ -193,6 +202,7 @@ class Swarm:
         calm: the time for recovery, in seconds.
         pace: minimum and maximum of the mean time between two faults, in seconds.
         max_duration: the longest duration of a fault, in seconds.
+        cuts: the probability that a plan also breaks a connection about once a second.
 
     Examples:
         >>> Swarm().plan(7) == Swarm().plan(7)
@@ -206,6 +216,7 @@ class Swarm:
     calm: float = 30.0
     pace: tuple[float, float] = (1.5, 8.0)
     max_duration: float = 20.0
+    cuts: float = 0.0
 
     def plan(self, seed: int) -> Plan:
         """Generate the plan of a seed."""
@@ -219,7 +230,10 @@ class Swarm:
         steps = list[Step]()
         while (now := round(now + rng.expovariate(1 / pace), 2)) < length:
             steps.append(MAKERS[rng.choice(kinds)](draw, now))
-        return Plan(seed, nodes, tuple(steps), length, self.calm, _draw_knobs(rng))
+        knobs = _draw_knobs(rng)
+        if rng.random() < self.cuts:
+            steps = sorted([*steps, *draw.cuts(length)], key=lambda step: step.at)
+        return Plan(seed, nodes, tuple(steps), length, self.calm, knobs)
 
     def with_option(self, name: str, text: str) -> Swarm:
         """Return a swarm whose plans all have the value ``text`` for an option. Only subclasses draw options."""
