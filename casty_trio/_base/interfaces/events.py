@@ -141,7 +141,8 @@ class LinkLost(Event, frozen=True):
         node_id: id of the other node, or of the client.
         host: host that is dialled; for a client, the one that it reports.
         port: port that is dialled, or that the client reports.
-        unconfirmed: maximum number of bytes that were written and may not have arrived.
+        unconfirmed: maximum number of bytes that were written and may not have arrived. If the same two nodes connect
+            again, the missing tells among them are sent again.
         reason: why the connection ended, as a string.
     """
 
