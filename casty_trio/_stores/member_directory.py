@@ -60,11 +60,6 @@ class StoreDirectory:
         self.has_cluster: bool = False
 
     @property
-    def uids(self) -> list[int]:
-        """The uids of the nodes in the last read."""
-        return list(self._counters)
-
-    @property
     def secrets(self) -> tuple[str, ...]:
         """The shared secrets with which nodes accept connections, as they were last read from the store."""
         return self._secrets
