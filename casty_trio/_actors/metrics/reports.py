@@ -132,10 +132,11 @@ class WorkflowReport(msgspec.Struct, frozen=True, kw_only=True):
 class TypeReport(msgspec.Struct, frozen=True, kw_only=True):
     """The actors of one sharded type, singleton or family on one node, together with their children.
 
-    A family consists of the top-level actors whose names differ only in their numbers, such as ``worker-*``.
+    A family consists of the top-level actors with the same service key, or else with the same `Actor` class. For other
+    behaviours, it consists of those whose names differ only in their numbers, such as ``worker-*``.
 
     Attributes:
-        name: name of the type or singleton, or pattern of the family; ``(other)`` beyond the limit of names.
+        name: name of the type or singleton, or label of the family; ``(other)`` beyond the limit of names.
         kind: ``"sharded"``, ``"singleton"``, ``"actor"``, or ``"workflow"`` for a type of workflows.
         running: number of running entities, instances of the singleton, actors of the family, or workflows in memory.
         handled: number of ended calls of all methods.

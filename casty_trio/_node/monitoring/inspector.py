@@ -78,7 +78,7 @@ class Inspector:
 
         Parameters:
             limit: the length of each list, at most 100.
-            type: only the entities of this sharded type.
+            type: only the actors of this sharded type, or of another type of the reports.
         """
         check_count("limit", limit, 1, MAX_ROWS)
         if type is not None:

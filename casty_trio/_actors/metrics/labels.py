@@ -1,0 +1,23 @@
+"""Chooses the label under which a top-level actor is counted.
+
+Everybody who reaches ``/metrics`` can read the labels. The name of an actor may be that of a customer, whereas the keys of
+services and the names of classes are a part of the program.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from casty_trio._actors.behaviors.behavior import Broadcasted, ObjectBehavior, Pool, Wrapper
+from casty_trio._base.interfaces.context import Behavior
+
+
+def label_of(behavior: Behavior[Any]) -> str:
+    """Return the key of a service, or else the name of an `Actor` class. Other behaviours have no label: it is empty."""
+    if isinstance(behavior, Wrapper) and behavior.added.services:
+        return behavior.added.services[0].name
+    if isinstance(behavior, Wrapper | Broadcasted):
+        return label_of(behavior.behavior)
+    if isinstance(behavior, Pool):
+        return label_of(behavior.worker)
+    return behavior.cls.__name__ if isinstance(behavior, ObjectBehavior) else ""
