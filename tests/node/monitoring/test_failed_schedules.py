@@ -54,3 +54,15 @@ async def test_failed_schedule_among_many_is_a_problem_until_it_is_deleted() -> 
         assert await is_problem(system, "zoe")
         await system.schedules.delete("zoe")
         assert not await is_problem(system, "zoe")
+
+
+async def test_failed_schedule_among_many_stays_reported_after_newer_failures() -> None:
+    async with TestSystem() as system:
+        system.serve(Export)
+        for number in range(101):
+            await system.schedules.set(f"ann-{number}", Export, Every(hours=24), argument="works")
+        await run(system, "zoe", "fails")
+        for outcome in ["fails"] * 21 + ["works"]:
+            await run(system, "ann-0", outcome)
+        await anyio.sleep(SAMPLED)
+        assert list(system.report().failed_schedules["Export"]) == ["zoe"]
