@@ -389,4 +389,10 @@ MUTANTS = [
         "workflows/jobs/test_advice.py::test_pause_names_each_interrupted_step",
         ("reason_of_paused_steps", '"; ".join(named)', 'next(named, "")'),
     ),
+    mutant(
+        "F2-other-arguments",
+        "a second start of a job with other arguments is dropped in silence",
+        "workflows/jobs/test_second_starts.py::test_start_with_other_arguments_is_refused_also_after_the_end",
+        ("_difference", "argument != first.argument", "False"),
+    ),
 ]
