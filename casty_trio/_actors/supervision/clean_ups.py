@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from itertools import takewhile
 from typing import Final
@@ -40,6 +41,9 @@ LAST_SHARE: Final = 0.8
 
 END_GRACES: Final = 4
 """The grace periods for which clean-ups can prolong each other at the end of a system. By default, a leave is as long."""
+
+watch_hooks: ContextVar[Callable[[Callable[[], None]], None] | None] = ContextVar("watch_hooks", default=None)
+"""Gets each function that cancels shielded hooks or clean-ups. A simulated host sets it, because its crash ends them."""
 
 
 @dataclass(eq=False, slots=True)
@@ -83,6 +87,7 @@ class CleanUps:
         finished_at: when a clean-up has last finished at the end of the system, without being cancelled.
         time_until_replaced: returns the seconds after which other nodes may start the hosted actors of this node.
         running: the clean-ups that run now, the oldest first.
+        has_crashed: whether a simulated crash has ended all clean-ups.
         _cancelled: the paths of the actors whose clean-ups were cancelled and are not logged yet, by the text of the error.
     """
 
@@ -96,8 +101,17 @@ class CleanUps:
     finished_at: float = -math.inf
     time_until_replaced: Callable[[], float] = lambda: math.inf
     running: dict[CleanUpLimit, None] = field(default_factory=lambda: {})
+    has_crashed: bool = False
     _is_review_due: bool = False
     _cancelled: dict[str, list[str]] = field(default_factory=lambda: {})
+
+    def __post_init__(self) -> None:
+        if (watch := watch_hooks.get()) is not None:
+            watch(self._crash)
+
+    def _crash(self) -> None:
+        self.has_crashed = True
+        self.interrupt()
 
     def end_of_extra_time(self) -> float:
         """The end of the extra time for a planned stop that starts now."""
@@ -126,7 +140,7 @@ class CleanUps:
     def remove(self, limit: CleanUpLimit, error: str) -> None:
         """Forget a clean-up that has ended. ``error`` is the text for the log if it was cancelled, and else empty."""
         del self.running[limit]
-        if error:
+        if error and not self.has_crashed:
             self._cancelled.setdefault(error, []).append(limit.path)
         elif self.prolong_until > -math.inf:
             self.finished_at = current_time()
@@ -208,6 +222,9 @@ class CleanUpLimit:
 
     @property
     def deadline(self) -> float:
+        if self._all.has_crashed:
+            return -math.inf
+
         usual = self.started_at + self._seconds
         if not self._all.is_interrupted:
             usual = max(usual, self._prolonged_until)
@@ -242,15 +259,16 @@ class CleanUpLimit:
             self._all.call_later(at - current_time(), self._force_end)
 
     @delay_ctrl_c
-    def close(self, cancelled: str = "", setting: str = "") -> None:
+    def close(self, cancelled: str = "", setting: str = "", *, reason: str = "") -> None:
         """Record the end of the clean-up.
 
         Parameters:
             cancelled: the name of the clean-up for the log, if its deadline has cancelled it.
             setting: the name of the setting for its usual time.
+            reason: replaces the explanation in the log, which has advice for the code of a program.
         """
         del self._budget.running[self]
-        self._all.remove(self, cancelled and f"{cancelled} was cancelled, {self._explain(setting)}")
+        self._all.remove(self, cancelled and f"{cancelled} was cancelled, {reason or self._explain(setting)}")
 
         # If each further clean-up of the actor hung for its usual time, too, they would outlast a leave.
         if cancelled and self.started_at + self._seconds < self.extra_until:
