@@ -40,7 +40,7 @@ def before_writes(monkeypatch: pytest.MonkeyPatch, interfere: Callable[[], objec
     call = KubernetesApi.call
 
     async def call_later(api: KubernetesApi, method: str, path: str, body: object = None) -> ApiResponse:
-        if method == "PUT":
+        if method == "PUT" and "dryRun" not in path:
             interfere()
         return await call(api, method, path, body)
 
@@ -131,3 +131,25 @@ async def test_refusals_of_the_api_are_errors_with_their_reason(namespace: Names
     (namespace.folder / "token").write_text("expired")
     with pytest.raises(OSError, match="the API returned 401 for the lease billing: Unauthorized"):
         await lease_in(namespace).acquire("holder")
+
+
+@pytest.mark.parametrize(("allowed", "missing"), [("update", "create"), ("create", "update")])
+async def test_release_by_a_stranger_shows_a_missing_right(namespace: Namespace, allowed: str, missing: str) -> None:
+    """`KeepLease` tests its lease in this way when a node starts."""
+    namespace.allow_only("coordination.k8s.io", "leases", ["get", allowed])
+    with pytest.raises(OSError, match=f'returned 403 .* cannot {missing} resource "leases"'):
+        await lease_in(namespace).release("stranger")
+
+
+async def test_release_by_a_stranger_shows_an_invalid_name(namespace: Namespace) -> None:
+    with pytest.raises(OSError, match="returned 422 for the lease shop_majority"):
+        await leases.KubernetesLease("shop_majority", **namespace.options).release("stranger")
+
+
+async def test_release_by_a_stranger_writes_nothing(namespace: Namespace) -> None:
+    await lease_in(namespace).release("stranger")
+    assert namespace.call("GET", "leases")["items"] == []
+    assert await lease_in(namespace).acquire("holder")
+    before = namespace.call("GET", LEASE)
+    await lease_in(namespace).release("stranger")
+    assert namespace.call("GET", LEASE) == before

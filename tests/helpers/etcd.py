@@ -52,3 +52,23 @@ def etcd_server(folder: Path) -> Generator[str]:
     }
     with running("etcd", folder, options, lambda: httpx.get(f"{url}/health", trust_env=False).is_success):
         yield url
+
+
+@contextmanager
+def etcd_learner(folder: Path, leader: str) -> Generator[str]:
+    """Add a learner to the server ``leader``, as in the replacement of a member, and yield its address."""
+    url, peers = (f"http://127.0.0.1:{port}" for port in reserve_ports(2))
+    added = httpx.post(f"{leader}/v3/cluster/member/add", json={"peerURLs": [peers], "isLearner": True}, trust_env=False)
+    members = (f"{each.get('name', 'learner')}={each['peerURLs'][0]}" for each in added.json()["members"])
+    options = {
+        "name": "learner",
+        "listen-client-urls": url,
+        "advertise-client-urls": url,
+        "listen-peer-urls": peers,
+        "initial-advertise-peer-urls": peers,
+        "initial-cluster": ",".join(members),
+        "initial-cluster-state": "existing",
+    }
+    folder.mkdir()
+    with running("etcd", folder, options, lambda: httpx.get(f"{url}/version", trust_env=False).is_success):
+        yield url
