@@ -150,7 +150,7 @@ class SqliteAccess(BulkAccess):
 class PostgresAccess(BulkAccess):
     """Bulk access to PostgreSQL. It prepares nothing and changes no session setting, so it works through a pooler."""
 
-    RANDOM_ID: ClassVar[str] = "md5(random()::text || clock_timestamp()::text)"
+    RANDOM_ID: ClassVar[str] = "replace(gen_random_uuid()::text, '-', '')"  # a server in FIPS mode refuses md5()
 
     def __init__(self, connection: PostgresConnection) -> None:
         self._connection = connection

@@ -120,7 +120,14 @@ def store() -> SqliteStore | PostgresStore:
     Examples:
         >>> client = SyncClient(system_name="django", store=store())
     """
-    return SqliteStore(_location()) if connection().vendor == "sqlite" else PostgresStore(_location(), schema=_schema())
+    return SqliteStore(_location()) if connection().vendor == "sqlite" else _postgres_store(_location(), _schema())
+
+
+def _postgres_store(location: str, schema: str) -> PostgresStore:
+    """Return a store that gets the password from Django's backend for each connection, because it may be a token."""
+    get_parameters = connection().get_connection_params
+    password = (lambda: str(get_parameters()["password"])) if get_parameters().get("password") else None
+    return PostgresStore(location, schema=schema, password=password)
 
 
 def _location() -> str:
@@ -138,7 +145,7 @@ def _location() -> str:
 
 def _connection_string(database: Any) -> str:
     [conninfo, pq] = import_extra("postgres", "psycopg.conninfo", "psycopg.pq")
-    known = {option.keyword.decode() for option in pq.Conninfo.parse(b"")}
+    known = {option.keyword.decode() for option in pq.Conninfo.parse(b"")} - {"password"}
     parameters = {name: value for name, value in database.get_connection_params().items() if name in known}
     # Settings such as a statement timeout are meant for views, and the store has its own.
     options = SERVER_SETTING.sub(
@@ -153,7 +160,7 @@ def _connection_string(database: Any) -> str:
 def _outbox_table(vendor: str, location: str, schema: str) -> OutboxTable:
     if vendor == "sqlite":
         return SqliteOutbox(SqliteStore(location))
-    return PostgresOutbox(PostgresStore(location, schema=schema), trusts_schema=True)  # the nodes read the same setting
+    return PostgresOutbox(_postgres_store(location, schema), trusts_schema=True)  # the nodes read the same setting
 
 
 class _ProjectOutbox(Outbox):

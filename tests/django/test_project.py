@@ -151,6 +151,11 @@ def test_large_pool_survives_a_restart_of_the_database(project: Project) -> None
     project.play("sessions_are_dropped")
 
 
+@pytest.mark.parametrize("project", ["postgres"], indirect=True)
+def test_store_gets_the_password_from_the_backend_for_each_connection(project: Project) -> None:
+    project.play("password_changes")
+
+
 def test_command_warns_of_locks_and_refuses_another_store(tmp_path: Path) -> None:
     output = Project(tmp_path).manage("casty_node", "--store", "other.db", code=1)
     assert "casty_trio.W001" in output

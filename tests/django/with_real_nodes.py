@@ -11,6 +11,8 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
+import anyio
+import psycopg
 import pytest
 from django.contrib.auth.models import Group
 from django.core.management import call_command
@@ -152,3 +154,27 @@ def node_is_killed() -> None:
             client.run(lambda cluster: cluster.find(id=cancelled.id, status="cancelled").retry())
             assert wait_for("SUCCESSFUL", cancelled).errors == []
     assert [error.exception_class for error in single.errors + repeated.errors] == [InterruptedError] * 2
+
+
+def password_changes() -> None:
+    """Like a backend for IAM, which makes a token for each connection."""
+    tokens = ["first"]
+    used: list[str] = []
+    parameters = connection.get_connection_params()
+    connect = psycopg.Connection.connect
+
+    def note_password(*arguments: Any, **options: Any) -> Any:
+        used.append(options.get("password", ""))
+        return connect(*arguments, **options)
+
+    async def run_node() -> None:
+        async with ClusteredActorSystem("django", store=created):
+            pass
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(connection, "get_connection_params", lambda: parameters | {"password": tokens[-1]})
+        patch.setattr(psycopg, "connect", note_password)
+        created = store()
+        tokens.append("second")
+        anyio.run(run_node)
+    assert set(used) == {"second"}

@@ -215,3 +215,14 @@ async def test_lease_takes_its_password_from_a_function(managed: Managed) -> Non
 def test_password_that_cannot_be_used_is_refused(dsn: str, password: Any) -> None:
     with pytest.raises(SettingsError, match="password"):
         PostgresStore(dsn, password=password)
+
+
+@long_on_asyncio
+async def test_store_is_created_on_a_server_without_md5() -> None:
+    """A server in FIPS mode refuses that function."""
+    database = new_database()
+    query(database, "ALTER FUNCTION pg_catalog.md5(text) RENAME TO refused_md5")
+    with anyio.fail_after(30):
+        async with ClusteredActorSystem("shop", store=database) as system:
+            system.serve(Visits)
+            assert await system.entity(Visits, "ann").add() == 1
