@@ -185,14 +185,17 @@ class Ecs(_AwsDiscovery):
         for first in range(0, len(tasks), DESCRIBED_TASKS):
             some = tasks[first : first + DESCRIBED_TASKS]
             for task in client.describe_tasks(cluster=self.cluster, tasks=some, include=["TAGS"])["tasks"]:
-                tags = {(tag["key"], tag["value"]) for tag in task.get("tags", ())}
+                tags = {(tag["key"], tag.get("value", "")) for tag in task.get("tags", ())}
                 if tags >= (self.tags or {}).items():
                     yield from ((address, self.port) for address in _addresses(task))
 
 
-def _addresses(task: Any) -> Iterator[str]:
-    """The private addresses of a task; none if its network is not ready yet."""
-    for attachment in task.get("attachments", ()):
-        for detail in attachment.get("details", ()):
-            if detail.get("name") == "privateIPv4Address":
-                yield detail["value"]
+def _addresses(task: Any) -> list[str]:
+    """The private IPv4 addresses of a task, or else its IPv6 addresses; none if its network is not ready yet."""
+    details = [each for attachment in task.get("attachments", ()) for each in attachment.get("details", ())]
+    if ipv4 := [each["value"] for each in details if each.get("name") == "privateIPv4Address"]:
+        return ipv4
+
+    # The containers of a task share its interface, so each of them lists the same address.
+    interfaces = [each for container in task.get("containers", ()) for each in container.get("networkInterfaces", ())]
+    return sorted({each["ipv6Address"] for each in interfaces if each.get("ipv6Address")})

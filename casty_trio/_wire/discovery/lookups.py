@@ -5,6 +5,7 @@ Clients and joining nodes call any discovery by `ask_once`.
 
 from __future__ import annotations
 
+import re
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
@@ -15,6 +16,7 @@ from typing import Annotated, Any, Final
 
 from anyio.lowlevel import checkpoint
 
+from casty_trio._base.connection_strings import safe_repr
 from casty_trio._base.env import Env, RealEnv
 from casty_trio._base.errors import DiscoveryError
 from casty_trio._base.failure_guards import split_failure
@@ -221,7 +223,12 @@ def parse_address(text: str, port: int, where: str) -> tuple[str, int]:
             host = head
             given = tail
     host = host.removeprefix("[").removesuffix("]")
-    if not host or not (given.isascii() and given.isdecimal()) or not 0 < int(given) < 65_536:
+
+    # With two colons, a list with other separators would pass as one IPv6 address.
+    if re.search(r"""[\s;,/'"\ufeff]""", text.strip()):
+        advice = "write no scheme or quotes, and separate addresses by commas"
+        raise DiscoveryError(f"{where}: {safe_repr(text):.100} is not a host:port: {advice}")
+    if not host or not re.fullmatch("[0-9]{1,5}", given) or not 0 < int(given) < 65_536:
         raise DiscoveryError(f"{where}: {text!r:.100} is not a host:port")
     return host, int(given)
 
@@ -270,7 +277,8 @@ class DnsService(NodeDirectory):
 
     Parameters:
         name: the name of the records, such as ``_casty._tcp.shop.internal``: the name of the port, then that of the service.
-        nameserver: address and port of the name server; those of the operating system by default.
+        nameserver: address and port of the name server; those of the operating system by default, with its search
+            domains. A given server also resolves the host names that the operating system does not know.
         timeout: the seconds to wait for the records.
 
     Raises:
@@ -311,15 +319,24 @@ class DnsService(NodeDirectory):
         except (self._dns.DNSException, OSError) as error:
             raise DiscoveryError(f"{self.name} has no SRV records that can be read: {error}") from error
         records = sorted(found, key=lambda record: (record.priority, -record.weight, str(record.target)))
-        names = [(record.target.to_text(omit_final_dot=True), record.port) for record in records]
-        return tuple([place for name, port in names for place in await self._places(name, port)])
+        # The target "." means that the service is not offered. No node listens on port 0.
+        records = [record for record in records if record.port and str(record.target) != "."]
+        return tuple([(host, record.port) for record in records for host in await self._hosts(record.target, backend)])
 
-    async def _places(self, name: str, port: int) -> tuple[tuple[str, int], ...]:
-        """Resolve the host of an SRV record if this node announces an IP address. Otherwise, return the host's name."""
-        if self._wants_addresses:
-            with suppress(DiscoveryError):
-                return await Dns(name, port)()
-        return ((name, port),)
+    async def _hosts(self, target: Any, backend: object) -> Iterable[str]:
+        """Return the name in an SRV record, or its addresses if this node announces one or cannot resolve the name."""
+        name: str = target.to_text(omit_final_dot=True)
+        if self._wants_addresses or self.nameserver is not None:
+            with suppress(OSError):
+                addresses = await RealEnv().resolve(name)
+                return addresses if self._wants_addresses else [name]
+
+        # Connections use the resolver of this machine, so they could not reach a name that only the given server knows.
+        if self.nameserver is not None:
+            with suppress(self._dns.DNSException, OSError):
+                found = await self._resolver().resolve_name(target, lifetime=self.timeout, backend=backend)
+                return list(found.addresses())
+        return [name]
 
     async def announce(self, host: str, port: int, *, leads: bool) -> None:
         """Note whether this node announces an IP address, so that look-ups return IP addresses. This writes no record."""
@@ -332,7 +349,10 @@ class DnsService(NodeDirectory):
 
     def _resolver(self) -> Any:
         if self.nameserver is None:
-            return self._resolvers.Resolver()
+            resolver = self._resolvers.Resolver()
+            resolver.use_search_by_default = True
+            resolver.ndots = 0  # the name as it is written comes before the search domains
+            return resolver
         resolver = self._resolvers.Resolver(configure=False)
         resolver.nameservers = [self.nameserver[0]]
         resolver.port = self.nameserver[1]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import AsyncGenerator, Generator
 from contextlib import asynccontextmanager
 from functools import cache
@@ -149,3 +150,13 @@ async def test_wrong_arguments_are_refused() -> None:
     ):
         with pytest.raises(SettingsError, match=text):
             make()
+
+
+async def test_ecs_discovery_finds_a_task_with_only_ipv6_and_a_tag_without_a_value(loop_name: str) -> None:
+    container = {"networkInterfaces": [{"ipv6Address": "2001:db8::7"}]}
+    task = {"containers": [container, container], "tags": [{"key": "canary"}]}
+    body = json.dumps({"taskArns": ["task/1"], "tasks": [task]}).encode()
+    response = b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\nConnection: close\r\n\r\n%s" % (len(body), body)
+    async with single_response_server(response) as (address, _):
+        find = discovery.Ecs("shop", tags={"canary": ""}, region=REGION, endpoint=address)
+        assert await find() == (("2001:db8::7", 25_520),)

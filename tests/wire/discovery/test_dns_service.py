@@ -1,25 +1,43 @@
 """Discovery by SRV records from a name server in the test; on Trio and asyncio."""
 
+import io
+import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 import anyio
 import dns.message
 import dns.rcode
+import dns.rdatatype
+import dns.resolver
 import dns.rrset
 import pytest
 import sniffio
 
 from casty_trio import discovery
+from casty_trio._base.env import RealEnv
 from casty_trio._base.errors import DiscoveryError
 from casty_trio.errors import SettingsError
 
 NAME = "_casty._tcp.shop.test."
+INNER_HOST = "machine-1.consul."
+
+
+@pytest.fixture(autouse=True)
+def machine_that_knows_only_localhost(monkeypatch: pytest.MonkeyPatch) -> None:
+    resolve = RealEnv.resolve
+
+    async def resolve_locally(env: RealEnv, host: str) -> object:
+        if host != "localhost":
+            raise OSError("Name or service not known")
+        return await resolve(env, host)
+
+    monkeypatch.setattr(RealEnv, "resolve", resolve_locally)
 
 
 @asynccontextmanager
 async def name_server(*records: str) -> AsyncIterator[tuple[str, int]]:
-    """A server with these SRV records for one name, and no other names."""
+    """A server with these SRV records for `NAME`, the address of `INNER_HOST`, and no other names."""
     async with await anyio.create_udp_socket(local_host="127.0.0.1") as socket, anyio.create_task_group() as tasks:
 
         async def serve() -> None:
@@ -28,6 +46,9 @@ async def name_server(*records: str) -> AsyncIterator[tuple[str, int]]:
                 response = dns.message.make_response(query)
                 if query.question[0].name.to_text() == NAME:
                     response.answer.append(dns.rrset.from_text(NAME, 60, "IN", "SRV", *records))
+                elif query.question[0].name.to_text() == INNER_HOST:
+                    if query.question[0].rdtype == dns.rdatatype.A:
+                        response.answer.append(dns.rrset.from_text(INNER_HOST, 60, "IN", "A", "10.0.0.7"))
                 else:
                     response.set_rcode(dns.rcode.NXDOMAIN)
                 await socket.sendto(response.to_wire(), host, port)
@@ -66,6 +87,32 @@ async def test_node_with_a_host_name_finds_the_names(loop_name: str) -> None:
         find = discovery.DnsService(NAME, nameserver=server)
         await find.announce("node-1.test", 25_520, leads=False)
         assert await find() == (("localhost", 25_520),)
+
+
+@pytest.mark.anyio
+async def test_given_name_server_resolves_the_hosts_that_the_machine_does_not_know(loop_name: str) -> None:
+    async with name_server(f"1 1 25520 {INNER_HOST}") as server:
+        assert await discovery.DnsService(NAME, nameserver=server)() == (("10.0.0.7", 25_520),)
+
+
+@pytest.mark.anyio
+async def test_records_that_name_no_node_are_skipped(loop_name: str) -> None:
+    async with name_server("1 1 0 a.test.", "1 1 25520 .", "2 1 25520 b.test.") as server:
+        assert await discovery.DnsService(NAME, nameserver=server)() == (("b.test", 25_520),)
+
+
+@pytest.mark.anyio
+@pytest.mark.skipif(sys.platform == "win32", reason="Windows has no resolv.conf")
+async def test_short_name_is_found_in_the_search_domains(loop_name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    read = dns.resolver.BaseResolver.read_resolv_conf
+
+    def read_file_of_pod(resolver: dns.resolver.BaseResolver, path: str) -> None:
+        read(resolver, io.StringIO("nameserver 127.0.0.1\nsearch other test\noptions ndots:5\n"))
+        resolver.port = port
+
+    monkeypatch.setattr(dns.resolver.BaseResolver, "read_resolv_conf", read_file_of_pod)
+    async with name_server("1 1 25520 a.test.") as (_, port):
+        assert await discovery.DnsService("_casty._tcp.shop")() == (("a.test", 25_520),)
 
 
 @pytest.mark.anyio

@@ -73,6 +73,16 @@ def test_invalid_addresses_are_refused(text: str) -> None:
         parse_address(text, 1, "x")
 
 
+@pytest.mark.parametrize("text", ["a:1 b:1", "a:1;b:1", "a:1\nb:1", "a b", '"a,b"', "tcp://a:1"])
+def test_list_with_other_separators_than_commas_is_refused(text: str) -> None:
+    with pytest.raises(SettingsError, match="separate addresses by commas"):
+        from_text(f"static:{text}")
+
+
+def test_list_may_end_with_a_comma() -> None:
+    assert repr(from_text("static:a:1, b:2, ")) == "Static([('a', 1), ('b', 2)])"
+
+
 def test_text_with_an_invalid_address_describes_no_discovery() -> None:
     with pytest.raises(SettingsError, match="'host:port' is not a host:port"):
         from_text("static:host:port")
