@@ -1,4 +1,6 @@
-"""Setup for R3: nodes and a client call services by their keys, while nodes fail and instances are replaced.
+"""Setup for R3 and R4: nodes and a client call services by their keys, while nodes fail and instances are replaced.
+
+Some instances are slow, some load for a while, and some are stopped in the middle of a handler, with a backlog.
 
 `nox -s faults -- services` runs it.
 """
@@ -24,6 +26,7 @@ from casty_trio import (
     ClusterClient,
     ClusteredActorSystem,
     ServiceKey,
+    idempotent,
     reentrant,
 )
 from casty_trio._actors.asks.retries import was_not_handled
@@ -51,6 +54,7 @@ TIMEOUT: Final = 15.0
 
 WENT_ON: Final = "asks that went on to another instance"
 RAN_WITHOUT_REPLY: Final = "calls that ran, and failed"
+RAN_AGAIN: Final = "marked calls that ran again"
 
 
 @dataclass(frozen=True)
@@ -60,16 +64,29 @@ class Order:
 
 
 class Till(Actor):
-    def __init__(self, calls: CallsByKey) -> None:
+    def __init__(self, calls: CallsByKey, seconds: float, loads: float) -> None:
         self._calls = calls
+        self._seconds = seconds
+        self._loads = loads
+
+    async def on_start(self) -> None:
+        await trio.sleep(self._loads)
 
     async def charge(self, number: int) -> int:
-        await self._calls.handle(number)
+        await self._calls.handle(number, self._seconds)
         return number
+
+    @idempotent
+    async def price(self, number: int) -> int:
+        return await self.charge(number)
+
+    @reentrant(limit=1)
+    async def refund(self, number: int) -> int:
+        return await self.charge(number)
 
     @reentrant
     async def receipt(self, number: int) -> AsyncIterator[int]:
-        await self._calls.handle(number)
+        await self._calls.handle(number, self._seconds)
         yield number
 
 
@@ -78,7 +95,7 @@ ORDERS: Final[ServiceKey[Order]] = ServiceKey("orders")
 
 
 class CallsByKey(Invariant):
-    """No message runs twice. A caller gets its own reply, and an error that means "not handled" is true."""
+    """Only marked calls run twice. A caller gets its own reply, and an error that means "not handled" is true."""
 
     name = "R3 at most once"
 
@@ -86,29 +103,35 @@ class CallsByKey(Invariant):
         self._rng = bench.sim.rng("calls by key")
         self._numbers = itertools.count(1)
         self._handled: set[int] = set()
+        self._repeatable: set[int] = set()
         self._failed: dict[int, Exception] = {}
         self._figures = Counter[str]()
 
-    async def handle(self, number: int) -> None:
+    async def handle(self, number: int, seconds: float) -> None:
         if number in self._handled:
-            self.fail(f"message {number} is handled twice")
+            self._figures[RAN_AGAIN] += 1
+            if number not in self._repeatable:
+                self.fail(f"message {number} is handled twice")
         self._handled.add(number)
-        await trio.sleep(self._rng.choice((0.0, 0.0, 0.3)))
+        await trio.sleep(self._rng.choice((0.0, 0.0, seconds)))
 
     async def offer(self, system: ClusteredActorSystem) -> None:
         """Run an instance of each service. Until the faults end, stop both now and then, and start new ones."""
 
         async def take_order(ctx: ActorContext[Order], order: Order) -> None:
-            await self.handle(order.number)
+            await self.handle(order.number, 0.3)
             order.reply_to.tell(order.number)
 
         while True:
-            till = system.spawn(Behaviors.discoverable(Behaviors.of(Till, self), key=TILL))
+            behavior = Behaviors.of(Till, self, self._rng.choice((0.3, 0.3, 3.0)), self._rng.choice((0.0, 0.0, 4.0)))
+            if self._rng.random() < 0.3:
+                behavior = Behaviors.pool(behavior, 2)
+            till = system.spawn(Behaviors.discoverable(behavior, key=TILL))
             orders = system.spawn(Behaviors.discoverable(Behaviors.receive(take_order), key=ORDERS))
             await trio.sleep(self._rng.uniform(2.0, 20.0))
             if self.observer.healed_at < inf:
                 return
-            await system.stop(till)
+            await system.stop(till, grace=self._rng.choice((0.0, 5.0)))
             await system.stop(orders)
             await trio.sleep(self._rng.choice((0.0, 3.0)))
 
@@ -120,16 +143,21 @@ class CallsByKey(Invariant):
 
     async def _send_one(self, access: Access, number: int) -> None:
         till = access.proxy(Till, TILL, call_timeout=TIMEOUT)
-        kind = self._rng.choice(("asks", "asks", "calls", "tells", "streams"))
+        kind = self._rng.choice(("asks", "asks", "calls", "marked calls", "tells", "streams"))
         self._figures[kind] += 1
         try:
             if kind == "tells":
-                return access.tell(till.charge, number)
+                return access.tell(self._rng.choice((till.charge, till.price, till.refund)), number)
             if kind == "streams":
                 async with access.stream(till.receipt, number) as items:
                     reply = await anext(items)
+            elif kind == "marked calls":
+                self._repeatable.add(number)
+                reply = await till.price(number)
+            elif kind == "calls":
+                reply = await self._rng.choice((till.charge, till.refund))(number)
             else:
-                reply = await (till.charge(number) if kind == "calls" else self._ask(access, number))
+                reply = await self._ask(access, number)
         except (AskError, SystemClosedError) as error:
             self._failed[number] = error
         else:

@@ -7,7 +7,6 @@ sharded types and singletons see to that themselves. The proxy does it for the o
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from typing import Any, TypeAlias
 
 from casty_trio._actors.base_runtime import BaseRuntime
@@ -26,7 +25,8 @@ def copier_for(ref: ActorRef[Any], call_class: type[MethodCall], caller: BaseRun
         # A client has no instances, so its connections make the copies. But a stream may be sent again after its reader
         # has changed the arguments.
         is_stream = call_class.item_class is not None
-        return partial(caller.copy_call, actor=None) if caller.clustered or is_stream else None
+        if caller.clustered or is_stream:
+            return lambda call: caller.copy_call(call, None)
 
     if not isinstance(ref, LocalRef | AdapterRef):
         return None
@@ -35,4 +35,7 @@ def copier_for(ref: ActorRef[Any], call_class: type[MethodCall], caller: BaseRun
     cell = ref.cell
     while isinstance(cell.policy, PoolWorker):
         cell = cell.policy.pool
-    return partial(cell.runtime.copy_call, actor=cell.policy) if cell.policy.is_hosted else None
+    policy = cell.policy
+    if not policy.is_hosted:
+        return None
+    return lambda call: cell.runtime.copy_call(call, policy)
