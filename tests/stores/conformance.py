@@ -797,6 +797,8 @@ async def _check_postponed_messages(one: StateStore, other: StateStore) -> None:
     _expect(await due(2), [b"2", b"other"], "a postponed message holds back only the later messages of its sender")
     found = [each.position for each in await other.waiting(None, 1_000) if each.is_held]
     _expect(found, [held], "waiting() marks the messages that wait for a postponed one")
+    await one.separate_undo(*key, held)
+    _expect(await due(3), [b"2", b"held", b"other"], "a postponed message does not hold back a separated undo")
     _require(await one.resolve(timers[0], retry=False), "resolve(retry=False) deletes a postponed timer")
     await one.resolve(failing, retry=True)
     again = [(each.message, each.failures) for each in await other.messages([key], 10) if not each.name]

@@ -37,6 +37,7 @@ class ActorStorage(NamedTuple):
         codec: encodes messages and replies.
         read_replies: reads the stored replies with some ids. An id without one gets None.
         list_messages: lists the stored messages of any actor; see `StateStore.list_messages`.
+        separate_undo: lets an undo overtake a postponed tell; see `StateStore.separate_undo`.
     """
 
     path: str
@@ -45,6 +46,7 @@ class ActorStorage(NamedTuple):
     codec: StateCodec
     read_replies: Callable[[list[str]], Awaitable[list[bytes | None]]]
     list_messages: Callable[[Key, int, int], Awaitable[list[StoredMessage]]]
+    separate_undo: Callable[[Key, int], Awaitable[None]]
 
 
 class Transaction:
