@@ -158,6 +158,24 @@ MUTANTS = [
         ("ActorTimers.__init__", "{}", 'cell.runtime.__dict__.setdefault("timers", {})'),
     ),
     mutant(
+        "L13-move",
+        "a sharded subscriber stays stopped after a move",
+        "cluster/sharding/test_subscriber_restarts.py::test_subscribers_get_publications_after_a_rolling_deploy",
+        ("LocalShards.drain_shard", "self._needs_restart(entity)", "False"),
+    ),
+    mutant(
+        "L13-crash",
+        "a sharded subscriber stays stopped after a crash",
+        "cluster/sharding/test_subscriber_restarts.py::test_subscribers_get_publications_after_a_crash",
+        ("TopicService.cluster_changed", "self._report_failed_members()", "None"),
+    ),
+    mutant(
+        "L13-new-owner",
+        "a node that joins after a crash gets no ids of subscribers",
+        "cluster/sharding/test_subscriber_restarts.py::test_subscribers_start_on_a_node_that_has_joined_after_the_crash",
+        ("SubscriberRestarts._run", "self._forward_some()", "False"),
+    ),
+    mutant(
         "L13-subscriptions",
         "the subscription of an entity remains after its end",
         "sim/test_subscription_invariants.py::test_no_subscription_outlives_its_entity",
