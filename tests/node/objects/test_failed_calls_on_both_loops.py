@@ -120,7 +120,7 @@ async def test_exception_is_logged_published_and_counted_once(
         system.event_stream.subscribe(system.spawn(Behaviors.receive(lambda _, event: published.append(event))), ActorFailed)
         await fail_once(system, sensor, kind)
         await anyio.sleep(2)
-        [report] = [each for each in system.report().types if each.name == "sensor"]
+        [report] = [each for each in system.report().types if each.name in ("sensor", "Sensor", SENSORS.name)]
     [record] = [each for each in caplog.records if each.levelname in ("WARNING", "ERROR")]
     assert "continues with the same object (strategy=" in record.getMessage()
     assert record.exc_info

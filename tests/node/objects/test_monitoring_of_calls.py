@@ -68,7 +68,7 @@ async def open_streams(system: TestSystem, model: Model, stack: AsyncExitStack) 
 
 
 def report_of(system: TestSystem) -> TypeReport:
-    [report] = [each for each in system.report().types if each.name == "model"]
+    [report] = [each for each in system.report().types if each.name in ("model", "Model")]
     return report
 
 
