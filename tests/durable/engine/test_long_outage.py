@@ -1,4 +1,4 @@
-"""D5: in a long outage of the store, asks start only a limited number of entities. The tests lower that limit to three."""
+"""D5: in an outage of the store, messages start only a limited number of entities. The tests lower that to three."""
 
 from __future__ import annotations
 
@@ -9,11 +9,14 @@ import anyio
 import pytest
 
 from casty_trio import ActorRef, Behavior, Behaviors, ClusterClient, ClusteredActorSystem
+from casty_trio._cluster.sharding.entities.parked_tells import MAX_TELLS
 from casty_trio._durable.engine import service
 from casty_trio._stores.records import StateClaim, StoredState
 from casty_trio.errors import StoreUnavailableError
+from casty_trio.events import DeadLetter
 from casty_trio.testing import Simulation, simulate
 from tests.durable.engine.accounts import Balance, FaultyStore, account_entity, deposit
+from tests.helpers.fault_plans.observer import EventRef
 
 LIMIT = 3
 
@@ -48,6 +51,10 @@ class Bank:
         for number in range(waiting):
             self.account(str(number)).tell(deposit(1)(self.node.dead_letters))
         await anyio.sleep(seconds)
+
+    def tell_deposits(self, names: Sequence[str]) -> None:
+        for name in names:
+            self.account(name).tell(deposit(1)(self.node.dead_letters))
 
     async def end_outage(self, delay: float = 0.0) -> None:
         await anyio.sleep(delay)
@@ -161,3 +168,57 @@ def test_ask_is_not_refused_while_the_returned_store_loads_the_waiting_entities(
         assert await bank.node.ask(bank.account("bob"), deposit(1)) == 1
 
     run(body, SlowStore)
+
+
+NAMES = [f"new-{number}" for number in range(250)]
+
+
+@pytest.mark.parametrize("new_store", [FaultyStore, HangingStore])
+def test_tells_wait_without_an_entity_and_none_is_lost(new_store: Callable[[], FaultyStore]) -> None:
+    """D5."""
+
+    async def body(bank: Bank) -> None:
+        await bank.start_outage(waiting=LIMIT, seconds=11)
+        bank.tell_deposits(NAMES * 2)
+        await anyio.sleep(1)
+        assert bank.node.report().type("account").running == LIMIT + 1
+
+        await bank.end_outage()
+        await anyio.sleep(5)
+        assert bank.node.report().type("account").running == LIMIT + 1 + len(NAMES)
+        assert {await bank.node.ask(bank.account(name), Balance) for name in NAMES} == {2}
+
+    run(body, new_store)
+
+
+@pytest.mark.parametrize("tells", [1, MAX_TELLS + 1])
+def test_parked_tells_come_before_an_ask_and_many_of_them_start_their_entity(tells: int) -> None:
+    async def body(bank: Bank) -> None:
+        await bank.start_outage(waiting=LIMIT, seconds=1)
+        bank.tell_deposits(["bob"] * tells)
+        assert bank.node.report().type("account").running == LIMIT + 1 + (tells > MAX_TELLS)
+        async with anyio.create_task_group() as nursery:
+            nursery.start_soon(bank.end_outage, 1)
+            assert await bank.node.ask(bank.account("bob"), Balance) == tells
+
+    run(body)
+
+
+@pytest.mark.parametrize("is_store_back", [True, False])
+def test_parked_tells_are_stored_or_dead_letters_when_the_node_stops(is_store_back: bool) -> None:
+    async def body(bank: Bank) -> None:
+        await bank.start_outage(waiting=LIMIT, seconds=1)
+        bank.tell_deposits(NAMES)
+        bank.node.event_stream.subscribe(EventRef("n1", dead_letters.append), DeadLetter)
+        if is_store_back:
+            await bank.end_outage()
+
+    async def count_stored() -> int:
+        return sum([await store.read("account", name) is not None for name in NAMES])
+
+    store, dead_letters = FaultyStore(), []
+    run(body, lambda: store)
+    if is_store_back:
+        assert anyio.run(count_stored) == len(NAMES)
+    else:
+        assert len([each for each in dead_letters if "new-" in each.recipient.path]) == len(NAMES)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
+from itertools import product
 from typing import Any, Final, TypeAlias, cast
 
 import pytest
@@ -12,6 +13,7 @@ import trio
 
 from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem, PersistedEvent
 from casty_trio._actors.mailbox.items import InDoubtMessage
+from casty_trio._durable.engine import service
 from casty_trio._stores.records import StateCommit
 from casty_trio.errors import OutcomeUnknownError
 from casty_trio.events import DeadLetter
@@ -171,6 +173,25 @@ def test_node_without_the_store_gives_its_shards_away_and_takes_shards_again(cap
         run(test)
     assert caplog.text.count("the shards of 'log' move to nodes that reach the store") == 1
     assert caplog.text.count("this node takes shards of 'log' again") == 1
+
+
+def test_parked_tells_move_with_their_shard_in_order(monkeypatch: pytest.MonkeyPatch) -> None:
+    """D5."""
+
+    async def test(cluster: Cluster) -> None:
+        await cluster.append("n2", cluster.id_on_n1(), 0)
+        cluster.lose_store()
+        cluster.ref("n1", cluster.id_on_n1()).tell(Append(0))
+        await trio.sleep(2.0)
+        names = [f"new-{number}" for number in range(12)]
+        for number, each in product((1, 2), names):
+            cluster.ref("n1", each).tell(Append(number))
+        assert cluster.systems["n1"].report().type("log").running == 1
+        await trio.sleep(MOVE_TIME)
+        assert [await cluster.append("n2", each, 3) for each in names] == [[1, 2, 3]] * len(names)
+
+    monkeypatch.setattr(service, "MAX_LOADING", 1)
+    run(test)
 
 
 def test_nothing_moves_if_all_nodes_lose_the_store() -> None:

@@ -50,6 +50,12 @@ MUTANTS = [
         ("BatchQueue.failed", "isinstance(error, RefusalError)", "True"),
     ),
     mutant(
+        "D5-parked",
+        "each tell starts an entity in an outage",
+        "durable/engine/test_long_outage.py::test_tells_wait_without_an_entity_and_none_is_lost",
+        ("ParkedTells.accepts", "persistence is None", "True"),
+    ),
+    mutant(
         "D5-memory",
         "each ask starts an entity in a long outage",
         "durable/engine/test_long_outage.py::test_ask_starts_no_further_entity_until_the_store_is_back",
