@@ -231,6 +231,14 @@ async def test_classes_of_events_are_compared(store: MemoryStore, changed: str) 
         await deploy(store, changed)
 
 
+async def test_class_of_an_event_from_a_thread_is_recorded(store: MemoryStore) -> None:
+    await deploy(
+        store, "import anyio\n" + EVENTS.replace("self.ctx.emit(", "await anyio.to_thread.run_sync(self.ctx.emit, ")
+    )
+    with pytest.raises(UsageError, match="stored events"):
+        await deploy(store, inserted(EVENTS))
+
+
 TIMERS = f"""{STATUS}
 class Order(Entity[int]):
     async def use(self) -> None:
