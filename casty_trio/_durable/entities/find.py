@@ -26,7 +26,14 @@ from casty_trio._stores.state_store import MAX_KEY_BYTES, is_storable
 from casty_trio._wire.serialization.stored.state_codec import encode
 from casty_trio._wire.serialization.types.type_names import message
 from casty_trio._wire.transport.messages import QUERY_PREFIX, ShardQuery
-from casty_trio.errors import AskTimeoutError, DecodeError, IndexNotReadyError, RequestRefusedError, StateVersionError
+from casty_trio.errors import (
+    AskTimeoutError,
+    DecodeError,
+    IndexNotReadyError,
+    ReplyNotSentError,
+    RequestRefusedError,
+    StateVersionError,
+)
 
 S = TypeVar("S")
 
@@ -36,18 +43,23 @@ PAGE_TIMEOUT: Final = 30.0
 MAX_FIELDS: Final = 64
 """The fields of one search. Each one makes the statement of the store longer."""
 
+REPLY_OVERHEAD: Final = 128
+STATE_OVERHEAD: Final = 16
+"""Upper bounds for the bytes that the frame adds to a page, and that the page adds to each state and its id."""
+
 
 @message(QUERY_PREFIX + "Find")
 class FindQuery(ShardQuery, frozen=True):
     """Requests one page of the states of an entity type. The reply is `FoundStates`.
 
     A state matches if its indexed fields have the ``values``, and its id starts with ``prefix`` and is greater than
-    ``after``.
+    ``after``. ``max_message`` is the largest reply that the sender accepts; None if the reply is not sent.
     """
 
     values: IndexValues
     prefix: str
     after: str
+    max_message: int | None = None
 
 
 @message("casty_trio.FoundStates")
@@ -55,7 +67,8 @@ class FoundStates(msgspec.Struct, frozen=True):
     """The reply to a `FindQuery`.
 
     Attributes:
-        states: pairs of id and encoded state. If the index is not ready, at most one: the first state that it lacks.
+        states: pairs of id and encoded state. If the index is not ready, at most one: the first state that it lacks. A
+            state that is too large for the reply is empty.
         after: the id after which the next page starts; None for the last page.
         is_ready: whether the index of each state has the fields of the query.
     """
@@ -65,8 +78,8 @@ class FoundStates(msgspec.Struct, frozen=True):
     is_ready: bool = True
 
 
-async def read_page(persistence: PersistenceService, kind: str, query: FindQuery) -> FoundStates:
-    """Read the page of states that a `FindQuery` requests from the store.
+async def read_page(persistence: PersistenceService, kind: str, query: FindQuery, max_message: int) -> FoundStates:
+    """Read the page of states that a `FindQuery` requests from the store. ``max_message`` is the limit of this node.
 
     Raises:
         RequestRefusedError: the query has too many fields, or a string that is too long or cannot be stored.
@@ -76,8 +89,22 @@ async def read_page(persistence: PersistenceService, kind: str, query: FindQuery
         raise RequestRefusedError(f"a search may have {MAX_FIELDS} fields, and only strings that an id may contain")
     found = await persistence.find(StateQuery(kind, query.values, query.prefix, query.after))
     if isinstance(found, StatePage):
-        return FoundStates(found.states, found.after)
-    return FoundStates(tuple((row.entity_id, row.state) for row in found), is_ready=False)
+        page = FoundStates(found.states, found.after)
+    else:
+        page = FoundStates(tuple((row.entity_id, row.state) for row in found), is_ready=False)
+    return page if query.max_message is None else _shortened(page, min(query.max_message, max_message))
+
+
+def _shortened(page: FoundStates, max_message: int) -> FoundStates:
+    """End a page before the state with which it would exceed a message. If that is the first one, keep only its id."""
+    size = REPLY_OVERHEAD + len((page.after or "").encode())
+    for number, (entity_id, state) in enumerate(page.states):
+        id_size = len(entity_id.encode())
+        size += id_size + len(state) + STATE_OVERHEAD
+        if size + id_size > max_message:  # the id may also become the end of the page
+            states = page.states[:number] or ((entity_id, b""),)
+            return replace(page, states=states, after=states[-1][0])
+    return page
 
 
 def check_id_range(prefix: str, after: str) -> None:
@@ -91,8 +118,8 @@ def check_id_range(prefix: str, after: str) -> None:
 class FoundEntities(AsyncIterator[tuple[str, S]]):
     """The async iterator that ``find`` returns. It buffers one page of states, and need not be closed.
 
-    After an error or a cancellation, the iteration can continue where it was. An unreadable state raises once, and is then
-    skipped.
+    After an error or a cancellation, the iteration can continue where it was. A state that is unreadable or too large
+    raises once, and is then skipped.
     """
 
     def __init__(
@@ -143,12 +170,16 @@ class FoundEntities(AsyncIterator[tuple[str, S]]):
     async def _read(self, query: FindQuery) -> FoundStates:
         name = self._type.name
         any_id = str(zlib.crc32(encode(query)))  # different queries go to different nodes
+        if (name, FindQuery) not in self._gateway.local_queries:
+            query = replace(query, max_message=self._gateway.runtime.all_settings.link.max_message)
+
         with anyio.move_on_after(PAGE_TIMEOUT):
             found: FoundStates = await self._gateway.query(name, any_id, query)
             if found.is_ready:
                 return found
             for entity_id, encoded in found.states:  # if it cannot be read, waiting does not help
-                self._decode(entity_id, encoded)
+                if encoded:
+                    self._decode(entity_id, encoded)
             raise IndexNotReadyError(
                 f"some states of {name} were stored without an index for {', '.join(self._fields)}: try again soon. "
                 "The nodes that serve the class with this index= add it in the background"
@@ -156,6 +187,11 @@ class FoundEntities(AsyncIterator[tuple[str, S]]):
         raise AskTimeoutError(f"find({name}) has had no reply for {PAGE_TIMEOUT:g} s: the store or a node is unavailable")
 
     def _decode(self, entity_id: str, encoded: bytes) -> S:
+        if not encoded:
+            raise ReplyNotSentError(
+                f"the state of {self._type.name} {entity_id!r} is larger than LinkSettings.max_message, so find cannot send "
+                f"it: raise that limit on both ends, use find on a node that serves the class, or pass after={entity_id!r}"
+            )
         try:
             state: S = self._type.index.decode(encoded)
         except (DecodeError, StateVersionError) as error:
