@@ -15,7 +15,7 @@ import pytest
 
 from casty_trio import ApplicationError, ClusterClient, ClusteredActorSystem, Entity
 from casty_trio.actors import Env
-from casty_trio.errors import ActorFailedError, InvalidCallError, KeyReusedError
+from casty_trio.errors import ActorFailedError, KeyReusedError, RequestRefusedError
 from casty_trio.stores import MemoryStore
 from casty_trio.testing import Simulation, TestSystem, simulate
 from tests.helpers.internals import entity_home
@@ -192,7 +192,7 @@ async def test_key_outlives_the_deletion_of_its_entity(system: TestSystem) -> No
 
 
 async def test_invalid_call_does_not_use_up_its_key(system: TestSystem) -> None:
-    with pytest.raises(InvalidCallError, match="colour"):
+    with pytest.raises(RequestRefusedError, match="colour"):
         await system.entity(NewerStock, "tea", idempotency_key="a").reserve(5, "green")
     assert await system.entity(Stock, "tea", idempotency_key="a").reserve(5) == 5
 

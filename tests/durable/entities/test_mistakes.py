@@ -13,7 +13,13 @@ import pydantic
 import pytest
 
 from casty_trio import Behaviors, ClusteredActorSystem, Entity, Terminated
-from casty_trio.errors import ActorFailedError, InvalidCallError, SettingsError, UnknownActorError, UsageError
+from casty_trio.errors import (
+    ActorFailedError,
+    RequestRefusedError,
+    SettingsError,
+    UnknownActorError,
+    UsageError,
+)
 from casty_trio.testing import TestSystem
 from tests.durable.engine.accounts import account_entity
 from tests.durable.entities.notebooks import Notebook, Page, Written, open_desk
@@ -292,5 +298,5 @@ async def test_call_of_a_method_that_the_node_does_not_have_names_its_methods() 
         async def erase(self) -> None: ...
 
     async with open_desk() as desk:
-        with pytest.raises(InvalidCallError, match="no public method 'erase': its methods are read, run, write"):
+        with pytest.raises(RequestRefusedError, match="no public method 'erase': its methods are read, run, write"):
             await desk.node.entity(Newer, "ann").erase()
