@@ -62,6 +62,12 @@ MUTANTS = [
         ("InspectionService._admit", "requests.EncodeStart", "requests.EncodeStart | requests.Down"),
     ),
     mutant(
+        "M1-name",
+        "the metrics show the name of an Actor",
+        "node/objects/test_monitoring.py::test_actors_count_under_their_class_and_not_their_name",
+        ("Meters.type_for", "label or name_pattern(name)", "name_pattern(name)"),
+    ),
+    mutant(
         "M3-http",
         "the admin app accepts requests without the token",
         "web/test_admin_app.py::test_strangers_get_only_probes_and_metrics_without_ids_and_states",

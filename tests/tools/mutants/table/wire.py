@@ -28,6 +28,12 @@ MUTANTS = [
         ("StoredSecret.verify", "not self.is_required", "not proof"),
     ),
     mutant(
+        "W3-sqlite",
+        "whoever can read a SQLite store can read its secret",
+        "stores/test_sqlite_secret.py::test_secret_is_only_in_a_file_for_the_writers_of_the_database",
+        ("_mode_for_writers", "mode & 0o022", "0o022"),
+    ),
+    mutant(
         "W3-sidecar",
         "a node without credentials announces a public address",
         "cluster/remote/test_listener.py::test_node_behind_a_sidecar_requires_insecure_or_a_secret",
