@@ -16,7 +16,7 @@ import pydantic
 import pytest
 import trio
 
-from casty_trio import ApplicationError, Behaviors, ClusterClient, ClusteredActorSystem, Entity, Workflow
+from casty_trio import Actor, ApplicationError, Behaviors, ClusterClient, ClusteredActorSystem, Entity, ServiceKey, Workflow
 from casty_trio._cli.commands import main
 from tests.node.objects.test_other_processes import tens
 
@@ -61,8 +61,27 @@ class Loan(Entity[int]):
     def __init__(self, rate: float) -> None: ...
 
 
+class Limiter(Actor):
+    async def take(self, cost: Decimal) -> Profile:
+        if cost > 10:
+            raise NotEnoughMoneyError(cost - 10)
+        return Profile(name=self.ctx.id, age=int(cost))
+
+
+class Board(Actor):
+    async def path(self) -> str:
+        return self.ref.path
+
+
+LIMITER = "tests.cli.test_call:Limiter"
+BOARD = "tests.cli.test_call:Board"
+
+
 def spawn_tens(system: ClusteredActorSystem) -> None:
     system.spawn(Behaviors.sharded(tens, num_shards=1), "tens")
+    system.spawn(Behaviors.sharded(Limiter, num_shards=1))
+    system.client_receptionist().register_service(system.spawn(Behaviors.singleton(Board)))
+    system.spawn(Behaviors.discoverable(Board, key=ServiceKey("boards")))
 
 
 @pytest.fixture(scope="module")
@@ -92,6 +111,18 @@ def call(store: str, capsys: pytest.CaptureFixture[str]) -> Run:
     return run
 
 
+def test_sharded_actor_is_called_by_its_class_and_id(call: Run) -> None:
+    assert call(f"{LIMITER}/t/0", "take", '{"cost": 1}') == (0, '{"name":"t/0","age":1}\n')
+    code, text = call(f"{LIMITER}/t0", "take", '{"cost": "10.5"}')
+    assert (code, json.loads(text)["fields"]) == (1, {"missing": "0.5"})
+
+
+def test_singleton_and_service_are_called_by_their_class(call: Run) -> None:
+    assert call(BOARD, "path") == (0, '"/Board"\n')
+    code, text = call(f"{BOARD}/boards", "path")
+    assert (code, text != '"/Board"\n') == (0, True)
+
+
 def test_result_is_printed_as_json(call: Run) -> None:
     assert call("Account/ann", "deposit", '{"amount": 5}') == (0, "5\n")
     code, text = call("Account/ann", "echo", '{"profile": {"name": "Ann"}, "extra": {"1": [true, {"a": 1.5}]}}')
@@ -119,9 +150,16 @@ def test_key_counts_for_the_command_and_for_proxies(call: Run, store: str) -> No
     ("arguments", "expected"),
     [
         (["Account", "deposit"], "write TYPE/ID"),
-        (["Acc/ann", "deposit"], "no node serves the type 'Acc': the cluster has Account, Welcome, counter, tens"),
+        (["Acc/ann", "deposit"], "no node serves the type 'Acc': the cluster has Account, Limiter, Welcome, counter, tens"),
         (["counter/ann", "count"], "use the command 'ask'"),
-        (["tens/ann", "add"], "For a sharded Actor, use client.proxy"),
+        (["tens/ann", "add"], "For a sharded Actor, name its class"),
+        (["missing:Limiter/t0", "take"], "its module has to be installed"),
+        ([LIMITER, "take", '{"cost": 1}'], "Limiter is sharded: add the id"),
+        ([f"{LIMITER}/t0", "give"], "its methods are take"),
+        ([f"{LIMITER}/t0", "take"], "needs the argument 'cost'"),
+        ([f"{LIMITER}/t0", "take", '{"cost": []}'], "wrong argument 'cost'"),
+        ([f"{BOARD}/t0", "path"], "neither a sharded type 'Board' nor a service 't0'"),
+        (["tests.cli.test_call:Account/ann", "fail"], "For an entity or a workflow, write TYPE/ID"),
         (["Account/ann", "__init__"], "its methods are deposit, echo, fail, plan, withdraw"),
         (["Account/ann", "deposit"], "needs the argument 'amount'"),
         (["Account/ann", "deposit", "5"], "have to be a JSON object"),
