@@ -11,11 +11,12 @@ from msgspec.structs import replace
 
 from casty_trio import ClusteredActorSystem
 from casty_trio._durable.engine.inbox import RETRY_DELAYS
-from casty_trio._stores.records import FailedMessage, StateCommit
+from casty_trio._stores.records import FailedMessage, StateClaim, StateCommit, StoredState
 from casty_trio._stores.sqlite.runs import SqliteRuns
 from casty_trio._stores.sqlite.store import Database, SqliteTables
 from casty_trio.testing._network import Undo, do_nothing
 from tests.helpers.fault_plans.faults import Stage, Step
+from tests.helpers.fault_plans.observer import InvariantError
 from tests.helpers.fault_plans.runner import Bench
 from tests.sim.accounts import AccountStore
 
@@ -73,12 +74,14 @@ class StoreServer(AccountStore):
 
     Attributes:
         on_change: called after each call that has changed a row.
+        sent_claims: the numbers of the claims that each system has sent for a kind and id, in order.
         systems: the last system that each node has started. Its program sets it before the system starts.
     """
 
     def __init__(self, bench: Bench) -> None:
         super().__init__()
         self.on_change: Callable[[Caller], None] = lambda caller: None
+        self.sent_claims: dict[tuple[ClusteredActorSystem, str, str], list[int]] = {}
         self.systems: dict[str, ClusteredActorSystem] = {}
         self._bench = bench
         self._rng = bench.sim.rng("store")
@@ -131,7 +134,23 @@ class StoreServer(AccountStore):
         now = trio.current_time()
         due, self._late = [each for each in self._late if each[0] <= now], [each for each in self._late if each[0] > now]
         for _, caller, work in due:
+            before = self._claims()
             self._apply(caller, work)
+            for key, number in self._claims().items():
+                self._check_order(key, before.get(key, 0), number, caller)
+
+    def _claims(self) -> dict[tuple[str, str], int]:
+        """The claims of actors. Shared data and the retention are left out, because they simply claim their rows again."""
+        query = "SELECT kind, id, claim FROM casty_entity WHERE kind NOT LIKE '/%' AND kind <> 'event retention'"
+        rows = self._database.connection.execute(query)
+        return {(kind, entity_id): number for kind, entity_id, number in rows}
+
+    def _check_order(self, key: tuple[str, str], replaced: int, number: int, caller: Caller) -> None:
+        """Fail the run if a late claim has replaced a later one of its system. An excuse for D2 must not hide that."""
+        sent = self.sent_claims.get((caller.system, *key), [])
+        if replaced in sent and number in sent and sent.index(number) < sent.index(replaced):
+            seen = f"a late claim of {key} has replaced a later one of its system"
+            self._bench.observer.fail(InvariantError("D2 late claims", caller.node, trio.current_time(), seen))
 
     def _apply(self, caller: Caller, work: Callable[[Database], T]) -> T:
         changes = self._database.connection.total_changes
@@ -157,6 +176,12 @@ class StoreConnection(SqliteTables):
 
     def __repr__(self) -> str:
         return "the store"
+
+    async def claim(self, claims: Sequence[StateClaim]) -> list[StoredState | None]:
+        system = self._server.systems[self._node]
+        for each in claims:
+            self._server.sent_claims.setdefault((system, each.kind, each.entity_id), []).append(each.number)
+        return await super().claim(claims)
 
     async def commit(self, commits: Sequence[StateCommit]) -> list[bool]:
         return await super().commit([replace(each, failed=tuple(map(_hurried, each.failed))) for each in commits])
