@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 import trio
 
 from casty_trio import ActorContext, Behaviors, Mailbox
 from casty_trio._cluster.receptionist import registry
 from casty_trio._cluster.receptionist.registry import PageMessage, RequestBuckets
+from casty_trio._cluster.remote import frame_backlog
 from casty_trio._wire.transport.frames import FrameKind
 from casty_trio.cluster import Delivery
 from casty_trio.errors import UsageError
@@ -41,33 +44,58 @@ def test_size_of_a_publication_does_not_grow_with_its_subscribers() -> None:
     run(scenario)
 
 
-@pytest.mark.parametrize("breaks", [False, True])
-def test_actors_run_between_the_slices_of_a_publication_but_later_messages_wait(
-    monkeypatch: pytest.MonkeyPatch, breaks: bool
-) -> None:
-    """P1: the last slices also arrive if the connection ends after the first."""
-    monkeypatch.setattr("casty_trio._cluster.pubsub.topic_delivery.SLICE_TIME", -1.0)  # no virtual time passes in a slice
+@pytest.fixture
+def slow_slices(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(frame_backlog, "FIRST_STEPS", 1)
+    monkeypatch.setattr(frame_backlog, "SLICE_TIME", -1.0)  # no virtual time passes in a slice
+    monkeypatch.setattr(frame_backlog, "checkpoint", partial(trio.sleep, 1))
+
+
+@pytest.mark.usefixtures("slow_slices")
+def test_long_delivery_holds_up_later_messages_but_no_heartbeats() -> None:
+    """P1."""
 
     async def scenario(sim: Simulation) -> None:
         async with cluster(sim) as nodes:
             await nodes.form("n1", "n2")
             one, two, listeners = nodes.systems["n1"], nodes.systems["n2"], Listeners(nodes)
-            delivered = list[int]()
-
-            def look(ctx: ActorContext[News], message: News) -> None:
-                delivered.append(len(listeners.received))
-                if breaks:
-                    next(iter(node_of(two).connections)).link.abandon("for a test")
-
-            two.pubsub.subscribe(NEWS, two.spawn(Behaviors.receive(look), "a"))
             refs = [listeners.subscribe("n2", f"b{number}") for number in range(9)]
             await trio.sleep(0.2)
             one.pubsub.publish(NEWS, News(1))
-            one.resolve(refs[-1].address).tell(News(2))
-            await trio.sleep(0.5)
-            assert [numbers[0] for numbers in listeners.received.values()] == [1] * 9
-            assert breaks or listeners.received["n2/b8"] == [1, 2]
-            assert delivered[0] < 3
+            one.pubsub.publish(NEWS, News(2))
+            one.resolve(refs[-1].address).tell(News(3))
+            await trio.sleep(15)
+            assert listeners.received["n2/b8"] == [1]
+            assert not one.cluster_state.unreachable + two.cluster_state.unreachable
+            await trio.sleep(15)
+            assert listeners.received["n2/b8"] == [1, 2, 3]
+
+    run(scenario)
+
+
+@pytest.mark.usefixtures("slow_slices")
+@pytest.mark.parametrize("cause", ["broken", "replaced", "full"])
+def test_waiting_messages_arrive_once_if_their_connection_ends_or_they_are_too_many(cause: str) -> None:
+    """P1."""
+
+    async def scenario(sim: Simulation) -> None:
+        async with cluster(sim, settings=SMALL_QUEUE) as nodes:
+            await nodes.form("n1", "n2")
+            one, two, listeners = nodes.systems["n1"], nodes.systems["n2"], Listeners(nodes)
+            for number in range(9):
+                listeners.subscribe("n2", f"b{number}")
+            await trio.sleep(0.2)
+            for number in range(100 if cause == "full" else 5):
+                one.pubsub.publish(NEWS, News(number))
+            await trio.sleep(0.2)
+            [connection] = node_of(two).connections
+            if cause == "broken":
+                connection.link.abandon("for a test")
+            elif cause == "replaced":
+                connection.abandon("for a test")
+            await trio.sleep(2)
+            received = listeners.received["n2/b8"]
+            assert received == [*range(max(5, len(received)))]
 
     run(scenario)
 
