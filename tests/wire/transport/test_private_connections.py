@@ -12,6 +12,7 @@ from casty_trio import Actor, Behaviors, Call, ClusterClient, ClusteredActorSyst
 from casty_trio._base.env import RealEnv
 from casty_trio._cli.commands import main
 from casty_trio._cli.node.event_loops import LOOPS
+from casty_trio.events import LinkLost
 from tests.helpers.fault_proxy import fault_proxy
 
 pytestmark = [pytest.mark.anyio, pytest.mark.parametrize("loop_name", LOOPS)]
@@ -109,10 +110,9 @@ async def test_encrypted_connection_that_is_reset_loses_no_tell() -> None:
         async with node(address_map=lambda _: (HOST, proxy.port)) as sender:
             diary = sender.proxy(Diary, sender.resolve(ref.address))
             await diary.read()
-            proxy.reset_after(50_000)
-            for entry in entries:
-                sender.tell(diary.write, entry)
-            with anyio.fail_after(30):
-                while proxy.connections < 2:
-                    await anyio.sleep(0.01)
+            async with sender.events(LinkLost) as lost_links:
+                proxy.reset_after(50_000)
+                for entry in entries:
+                    sender.tell(diary.write, entry)
+                await anext(aiter(lost_links))
             assert await diary.read() == entries
