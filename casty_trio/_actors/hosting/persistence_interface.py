@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from casty_trio._actors.hosting.hosted_actor import HostedActor
     from casty_trio._actors.local_refs import LocalRef
     from casty_trio._actors.metrics.reports import StoreReport
+    from casty_trio._actors.optional_parts import KeeperView
     from casty_trio._actors.reply_slot import ReplySlot
     from casty_trio._base.interfaces.context import Behavior
 
@@ -31,6 +32,13 @@ class EventServiceView(Protocol):
     def reset_projection(self, name: str, force: bool) -> Coroutine[Any, Any, None]: ...
 
 
+class KeptValuesView(Protocol):
+    """The part of `KeptValues` that systems and objects use."""
+
+    def add_type(self, name: str, cls: type, *, is_named: bool) -> object: ...
+    async def load(self, cell: ActorCell[Any], cls: type) -> KeeperView | None: ...
+
+
 class PersistenceView(Protocol):
     """The part of `PersistenceService` that systems and sharding use."""
 
@@ -38,6 +46,8 @@ class PersistenceView(Protocol):
     def attempts(self) -> BlockingRecorder[Any]: ...
     @property
     def events(self) -> EventServiceView: ...
+    @property
+    def kept(self) -> KeptValuesView: ...
     @property
     def unstored(self) -> int: ...
     @property

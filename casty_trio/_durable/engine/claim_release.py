@@ -10,7 +10,7 @@ from contextlib import suppress
 from functools import partial
 from itertools import islice
 
-from casty_trio._durable.engine.durable_actor import DurableActor
+from casty_trio._durable.engine.row_owner import RowOwner
 from casty_trio._durable.engine.store_calls import (
     BATCH,
     StoreCalls,
@@ -31,9 +31,9 @@ class EndedClaims:
         self._calls = calls
         self._claims: dict[Key, StateClaim] = {}
 
-    def add(self, actor: DurableActor) -> None:
+    def add(self, actor: RowOwner) -> None:
         """Keep the claim of a stopped actor for the next `release`."""
-        if not actor.inbox.has_repeats:  # otherwise, the next owner still has to suspect its messages of the last crash
+        if not actor.has_repeats:  # otherwise, the next owner still has to suspect its messages of the last crash
             self._claims[actor.key] = actor.changes.claim
 
     def discard(self, key: Key) -> bool:

@@ -16,7 +16,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final
 
 from casty_trio._durable.engine.store_calls import BATCH, StoreCalls, checked_list
 from casty_trio._stores.age import AGE_STEP
@@ -25,7 +25,7 @@ from casty_trio._stores.records import Deletion
 if TYPE_CHECKING:
     from casty_trio._actors.cell import ActorCell
     from casty_trio._base.settings import Settings
-    from casty_trio._durable.engine.transactions.pending_commits import PendingCommits
+    from casty_trio._durable.engine.row_owner import RowOwner
 
 MIN_KEPT: Final = 10.0
 """The shortest time for which an empty row stays, in seconds. A running actor needs some time to use its claim."""
@@ -38,15 +38,6 @@ MAX_REPLY_AGE: Final = 600.0
 def kept_seconds(settings: Settings) -> int:
     """The minimum time for which the store keeps the row of an actor without a state."""
     return math.ceil(min(max(settings.entities.keep_deleted, MIN_KEPT), 1e15))  # infinity does not fit into the store
-
-
-class RunningActor(Protocol):
-    """The part of `DurableActor` that `Cleanup` uses."""
-
-    cell: ActorCell[Any]
-    changes: PendingCommits
-
-    def forget(self) -> None: ...
 
 
 class Cleanup:
@@ -65,7 +56,7 @@ class Cleanup:
         self,
         calls: StoreCalls,
         settings: Settings,
-        actors: Mapping[tuple[str, str], RunningActor],
+        actors: Mapping[tuple[str, str], RowOwner],
         loading: Mapping[ActorCell[Any], tuple[str, str]],
         forget_entity: Callable[[str, str, bool], bool],
     ) -> None:

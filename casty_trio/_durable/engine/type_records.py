@@ -45,6 +45,10 @@ class Definition(msgspec.Struct, frozen=True):
 
     module: str
     methods: list[str]
+    is_actor: bool = False  # otherwise, it is an `Entity`
+
+    def may_have_become(self, new: Definition) -> bool:
+        return (self.module, self.is_actor) == (new.module, new.is_actor) and set(self.methods) <= set(new.methods)
 
 
 class TypeRecord(msgspec.Struct, frozen=True):
@@ -87,7 +91,7 @@ class TypeRecords:
         """Check a sharded type in a task. Its actors load no state until it has passed, and a refusal ends the node.
 
         Parameters:
-            name: the name of the sharded type.
+            name: the name of the sharded type, or the path of a singleton with a kept value.
             state_type: the annotation of its states.
             parameters: the annotations of the arguments that tells and timers may store, by method and parameter.
             definition: describes its class.
@@ -205,11 +209,13 @@ class TypeRecords:
             old_name = row.entity_id
             record = None if old_name in defined else await self._read(old_name)
             old = None if record is None else record.definition
-            is_alike = old is not None and old.module == new.module and set(old.methods) <= set(new.methods)
+            is_alike = old is not None and old.may_have_become(new)
             if is_alike and await self._has_actors(old_name):
+                name, old_name = name.removeprefix("/"), old_name.removeprefix("/")
+                place = "in the call of spawn" if new.is_actor else "in its keywords"
                 raise _refusal(
                     f"{name} is new, and {new.module} no longer defines {old_name}, which has stored states. If you have "
-                    f'renamed the class, write name="{old_name}" in its keywords. If {name} is a new type, write '
+                    f'renamed the class, write name="{old_name}" {place}. If {name} is a new type, write '
                     f'name="{name}"'
                 )
 
@@ -272,9 +278,15 @@ class TypeRecords:
         return decode_record(await self._calls.retry(partial(self._calls.store.read, SERVED_TYPES, name)), TypeRecord)
 
     async def _has_actors(self, name: str) -> bool:
+        if name.startswith("/"):
+            return await self._first_state(name) is not None
         return bool(await self._calls.retry(partial(self._calls.store.states, name, ("", ""), 1)))
 
     async def _first_state(self, name: str) -> bytes | None:
+        if name.startswith("/"):
+            row = await self._calls.retry(partial(self._calls.store.read, "", name[1:]))
+            return None if row is None else row.state
+
         after: str | None = ""
         while after is not None:
             page = await self._calls.retry(partial(self._calls.store.find, StateQuery(name, after=after, limit=1)))

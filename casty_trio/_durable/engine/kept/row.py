@@ -1,0 +1,215 @@
+"""`KeptRow`: the stored side of a `kept` attribute.
+
+A value with ``expire_after`` has a stored timer, which each save sets again. The store's clock counts it, so the clocks of
+the nodes do not matter. When it is due, the search for stored messages wakes the owner of the row, which deletes the value.
+"""
+
+# pyright: reportPrivateUsage=false
+# The members of `kept` are private only for programs.
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from anyio.lowlevel import checkpoint
+
+from casty_trio._base.event_loop import ParkingLot
+from casty_trio._durable.engine.actor_handle import ActorHandle
+from casty_trio._durable.engine.due_times import ROUNDING
+from casty_trio._durable.engine.transactions.outcome import Outcome
+from casty_trio._durable.engine.transactions.state import DELETED_STATE, NewState
+from casty_trio._stores.records import StoredMessage
+from casty_trio.errors import AskError, OutcomeUnknownError
+
+if TYPE_CHECKING:
+    from casty_trio._actors.cell import ActorCell
+    from casty_trio._actors.objects.kept import kept
+    from casty_trio._base.refs.ref import ActorRef
+    from casty_trio._durable.engine.committer import Committer
+    from casty_trio._durable.engine.transactions.pending_commits import PendingCommits
+    from casty_trio._durable.engine.transactions.runner import DeclaredState
+    from casty_trio._durable.engine.transactions.state import DurableState
+    from casty_trio._durable.engine.transactions.transaction import Key
+    from casty_trio._wire.serialization.stored.stray_attributes import StrayAttributes
+
+EXPIRY: Final = "casty_trio.expire_after"
+"""The name of the stored timer. Its message is the ``expire_after`` with which it was set."""
+
+
+class KeptType(NamedTuple):
+    """The kept attribute of one sharded type or singleton.
+
+    Attributes:
+        name: the name of the type, or the path of the singleton.
+        declared: the attribute in the class.
+        behavior: describes the value to `DurableState`.
+        stray: finds mistyped fields.
+    """
+
+    name: str
+    declared: kept[Any]
+    behavior: DeclaredState[Any]
+    stray: StrayAttributes
+
+
+class KeptRow:
+    """Passes the changes of one kept value to the `Committer`. It lasts as long as the cell, through its restarts.
+
+    Attributes:
+        may_expire: whether the value has an ``expire_after``.
+        used_at: the time of its last use, in scheduler time.
+        saves: the number of calls of `queue`.
+        when_stored: is called once when no change waits any more.
+        loss: the reason why the value can never be saved again; usually None.
+    """
+
+    has_expired_claim = False  # see `keep_claim`
+    has_repeats = False
+
+    def __init__(
+        self, cell: ActorCell[Any], kind: KeptType, state: DurableState, changes: PendingCommits, committer: Committer
+    ) -> None:
+        self.cell: ActorCell[Any] = cell
+        self.declared: kept[Any] = kind.declared
+        self.key: Key = changes.claim.kind, changes.claim.entity_id
+        self.state: DurableState = state
+        self.changes: PendingCommits = changes
+        self.may_expire: bool = kind.declared._expire_after < math.inf
+        self.used_at: float = cell.runtime.clock()
+        self.saves: int = 0
+        self.when_stored: Callable[[], None] | None = None
+        self.loss: AskError | None = None
+        self._stray = kind.stray
+        self._committer = committer
+        self._was_used = False  # since the last save
+        self._is_deleted = False  # by an operator
+        self._waiting: ParkingLot | None = None
+
+    # --- Changes ------------------------------------------------------------------------------------------------------
+
+    def queue(self, value: object, *, sets_timer: bool = False) -> None:
+        """Add ``value`` to the next commit if it has changed, and the timer of its expiry if it was used.
+
+        Raises:
+            EncodeError: the value cannot be stored.
+        """
+        if value is None and self.declared._is_optional:
+            self.delete()
+        else:
+            self._queue_value(value, sets_timer=sets_timer or self._was_used)
+        self._was_used = False
+        self.saves += 1
+
+    def _queue_value(self, value: object, *, sets_timer: bool) -> None:
+        outcome = Outcome(self.changes.revision)
+        encoded = self.state.encode(value).encoded
+        assert encoded is not None
+        self._stray.check_objects(type(value), [value], f"self.{self.declared._name}")
+        if self._stray.nested_dataclasses:
+            self._stray.check_nested_objects(value)
+
+        has_changed = self.state.has_generated_values or self.state.differs(encoded)
+        if has_changed:
+            outcome.state = self.state.with_unknown_fields(encoded)
+            outcome.revision = outcome.state_revision = outcome.revision + 1
+            self.state.advance(NewState(value, encoded), outcome)
+            if not self._was_used:  # a task, a resource or ``on_start`` has changed it
+                self.on_used()
+
+        if self.may_expire and (has_changed or (sets_timer and not self.changes.is_empty)):
+            message = self.state.try_encode(self.declared._expire_after)
+            assert message is not None
+            outcome.timers[EXPIRY] = StoredMessage(*self.key, message, EXPIRY, self._time_left)
+        if outcome.needs_commit:
+            self._add(outcome)
+
+    def delete(self) -> None:
+        """Return to the initial value, and delete the stored one."""
+        revision = self.changes.revision + 1
+        outcome = Outcome(revision, None, revision, timers={EXPIRY: None})
+        self.state.advance(DELETED_STATE, outcome)
+        self.state.has_generated_values = False  # otherwise, the next save would store the initial value
+        self.used_at = self.cell.runtime.clock()
+        if not self.changes.is_empty:
+            self._add(outcome)
+
+    def keep_claim(self) -> None:
+        """Commit an empty change if nothing is stored. Otherwise, the store would remove the old row with its claim."""
+        if self.changes.is_empty and not self.changes:
+            self._add(Outcome(self.changes.revision))
+
+    def _add(self, outcome: Outcome) -> None:
+        if self.loss is None:
+            outcome.made_at = self.cell.runtime.clock()
+            self.changes.add(outcome)
+            self._committer.update_actor(self)
+
+    async def wait_stored(self) -> None:
+        while self.changes:
+            await self.wait_for_commit()
+
+    async def wait_for_commit(self) -> None:
+        self._waiting = self._waiting or ParkingLot()
+        await self._waiting.park()
+
+    # --- Expiry -------------------------------------------------------------------------------------------------------
+
+    def on_used(self) -> None:
+        self.used_at = self.cell.runtime.clock()
+        self._was_used = True
+
+    @property
+    def _time_left(self) -> float:
+        return self.used_at + self.declared._expire_after - self.cell.runtime.clock()
+
+    @property
+    def has_expired(self) -> bool:
+        return self._time_left <= ROUNDING
+
+    def resume_expiry(self, idle: float | None) -> None:
+        """Continue the expiry of a loaded value after ``idle`` seconds without a use; None if it has no stored timer.
+
+        This release may have another ``expire_after`` than the one that has stored the timer.
+        """
+        if idle is not None and not self.may_expire:
+            self._add(Outcome(self.changes.revision, timers={EXPIRY: None}))
+        self.used_at = self.cell.runtime.clock() - (idle or 0.0)
+        self._was_used = idle is None  # so the next save sets a timer
+        if self.has_expired:
+            self.delete()
+
+    # --- For the committer and the clean-up ---------------------------------------------------------------------------
+
+    def on_stored(self, outcomes: list[Outcome]) -> None:
+        if self._waiting:
+            self._waiting.unpark_all()
+        self._waiting = None
+
+        if self.when_stored is not None and not self.changes:
+            call, self.when_stored = self.when_stored, None
+            call()
+
+    def lose(self, error: AskError) -> None:
+        """Stop the actor, because it can never save again. A singleton restarts with the stored value instead."""
+        self.loss = error
+        self.when_stored = None
+        self.on_stored(self.changes.lose())
+
+        # A deletion by an operator is no failure, so a remembered actor does not start again.
+        if self._is_deleted and self.key[0]:
+            self.cell.stop(self.cell.runtime.settings.grace)
+        else:
+            ActorHandle(self.cell).on_changes_lost(error)
+
+    def forget(self) -> None:
+        self._is_deleted = True
+        self.changes.is_empty = True
+        self._committer.drop(self, OutcomeUnknownError(f"an operator has deleted the kept value of {self.cell.path}"))
+
+    async def set_cause_aside(self, reason: str) -> None:
+        await checkpoint()  # no stored message causes a save
+
+    def on_actor_ended(self, ref: ActorRef[Any], failure: Exception | None) -> None:
+        self._committer.update_actor(self)

@@ -1,0 +1,152 @@
+"""`KeptValues`, which checks the types of kept attributes, and loads their values."""
+
+# pyright: reportPrivateUsage=false
+# The members of `kept` are private only for programs.
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from typing import TYPE_CHECKING, Any
+
+from casty_trio._actors.objects.actor import Actor
+from casty_trio._actors.objects.kept import kept_of
+from casty_trio._durable.engine.inbox import MAX_MESSAGES
+from casty_trio._durable.engine.kept.keeper import Keeper
+from casty_trio._durable.engine.kept.row import EXPIRY, KeptRow, KeptType
+from casty_trio._durable.engine.transactions.runner import DeclaredState
+from casty_trio._durable.engine.type_records import Definition, TypeRecords
+from casty_trio._wire.serialization.stored.stray_attributes import StrayAttributes
+from casty_trio._wire.serialization.types.method_calls import cluster_name_of, methods_of
+from casty_trio._wire.serialization.types.type_inspection import subclasses
+from casty_trio._wire.serialization.types.type_names import defined_class, real_module, wire_name
+
+if TYPE_CHECKING:
+    from casty_trio._actors.cell import ActorCell
+    from casty_trio._durable.engine.row_owner import RowOwner
+    from casty_trio._durable.engine.stored_message_delivery import StoredMessageDelivery
+    from casty_trio._durable.engine.transactions.transaction import Key
+    from casty_trio._wire.serialization.stored.state_codec import StateCodec
+
+
+class KeptValues:
+    """The kept attributes of the actors of one node.
+
+    Parameters:
+        load_row: claims and loads a row, and adds it to ``owners``. It also returns whether the row has stored messages.
+        owners: the owners of all rows that this node has claimed.
+        codec: encodes the values.
+        records: compares the types with those of earlier releases.
+        messages: reads the stored timers.
+        on_first_type: has `keep_claims` called regularly from then on.
+    """
+
+    def __init__(
+        self,
+        load_row: Callable[[ActorCell[Any], DeclaredState[Any], KeptType], Awaitable[tuple[KeptRow, bool]]],
+        owners: Mapping[Key, RowOwner],
+        codec: StateCodec,
+        records: TypeRecords,
+        messages: StoredMessageDelivery,
+        on_first_type: Callable[[], None],
+    ) -> None:
+        self._load_row = load_row
+        self._owners = owners
+        self._codec = codec
+        self._records = records
+        self._messages = messages
+        self._types: dict[tuple[str, type], KeptType] = {}
+        self._on_first_type = on_first_type
+
+    def add_type(self, name: str, cls: type, *, is_named: bool) -> KeptType:
+        """Check the kept attribute of a class, and start to compare it with the store. Repeated calls cost little.
+
+        Parameters:
+            name: the name of the sharded type, or the path of the singleton.
+            cls: the class.
+            is_named: whether the program has chosen the name, so that it stays if the class is renamed.
+
+        Raises:
+            UsageError: the initial value cannot be created or stored.
+        """
+        if (name, cls) in self._types:
+            return self._types[name, cls]
+
+        declared = kept_of(cls)
+        assert declared is not None
+        self._codec.declare(declared._type)
+        self._codec.check_state_types(declared._type)
+        self._codec.encode(declared._initial_value())
+
+        if not self._types:
+            self._on_first_type()
+
+        # A factory may choose among several classes. The record has the first one, whose check the others wait for.
+        if not any(name == other for other, _ in self._types):
+            definition = Definition(real_module(cls.__module__), sorted(methods_of(cls).public_names), is_actor=True)
+            names = None if is_named else self._defined_names
+            self._records.add_type(name, declared._type, definition=definition, defined_names=names)
+
+        singleton = name[1:] if name.startswith("/") else None
+        behavior = DeclaredState[Any](entity_id=singleton, state_type=declared._type, create_state=declared._initial_value)
+        stray = StrayAttributes(cls.__name__, declared._type, self._codec.codec.registry)
+        self._types[name, cls] = KeptType(name, declared, behavior, stray)
+        return self._types[name, cls]
+
+    def _defined_names(self) -> set[str]:
+        """The names of the spawned types, and the default names of all classes that a reload has not removed."""
+        classes = [each for each in subclasses(Actor) if _is_defined(each)]
+        names = {prefix + cluster_name_of(each) for each in classes for prefix in ("", "/")}
+        return names | {name for name, _ in self._types}
+
+    async def load(self, cell: ActorCell[Any], cls: type) -> Keeper | None:
+        """Load the kept value of a sharded actor or a singleton. See `PersistenceService.start_actor` for errors.
+
+        Returns None if only the timer of the expiry has started the actor. It then has to stop, without creating an object.
+        """
+        singleton = cell.policy.singleton_name
+        entity = cell.context.entity_info if singleton is None else None
+        key = ("", singleton or "") if entity is None else (entity.shard_type, entity.entity_id)
+        kept_type = self.add_type(key[0] or f"/{singleton}", cls, is_named=True)
+
+        # A restart keeps the claim, and returns to the last save.
+        row = self._owners.get(key)
+        if isinstance(row, KeptRow) and row.cell is cell:
+            row.state.restart(kept_type.behavior)
+            return Keeper(row)
+
+        row, has_messages = await self._load_row(cell, kept_type.behavior, kept_type)
+        stored = await self._messages.reads.get((key, MAX_MESSAGES)) if has_messages else []
+        timer = next((each for each in stored if each.name == EXPIRY), None)
+        row.resume_expiry(None if timer is None else self._codec.decode(timer.message) - timer.delay)
+        if row.changes and len(stored) == 1:
+            await row.wait_stored()  # until then, the search for due timers could start the actor again
+            if cell.policy.end_unused():
+                self._messages.on_read(key)
+                return None
+        return Keeper(row)
+
+    async def take_messages(self, keeper: Keeper) -> None:
+        """Handle the notice that stored messages wait for a running actor, which may be the timer of its expiry."""
+        if keeper.row.may_expire:
+            await keeper.review_expiry()
+        await self._messages.take(keeper.row.cell, keeper.row.key)
+
+    @property
+    def _rows(self) -> list[KeptRow]:
+        return [each for each in self._owners.values() if isinstance(each, KeptRow)] if self._types else []
+
+    async def keep_claims(self) -> None:
+        """Renew the claims of the running actors without a stored value, before the store removes their rows as old."""
+        for row in self._rows:
+            row.keep_claim()
+        await self.wait_stored()
+
+    async def wait_stored(self) -> None:
+        """Wait for the saves that have started."""
+        for row in self._rows:
+            if row.changes:
+                await row.wait_for_commit()
+
+
+def _is_defined(cls: type) -> bool:
+    return "<locals>" in cls.__qualname__ or defined_class(wire_name(cls)) is cls
