@@ -55,7 +55,8 @@ class Cron(msgspec.Struct, frozen=True, omit_defaults=True, tag="cron"):
     time repeats counts once, unless the expression matches every hour.
 
     Attributes:
-        expression: five fields: minute, hour, day of the month, month, and day of the week.
+        expression: five fields: minute, hour, day of the month, month, and day of the week. A week ends on Saturday, so
+            ``MON/2`` is Monday, Wednesday and Friday.
         zone: the name of a time zone, such as ``"Europe/Berlin"``.
         overlap: with ``"skip"``, a schedule starts no workflow while an earlier one is queued or running.
         missed: after a downtime, ``"latest"`` makes up for the last missed time. ``"skip"`` leaves out every run that is
@@ -216,7 +217,9 @@ def _times_after(cron: Cron, after: float) -> Iterator[float]:
     """Yield the planned times in order. Around a change of the clocks, that is not the order of the local times."""
     zone = local_time(after, cron.zone).tzinfo
     offset = min(local_time(after + shift, cron.zone).utcoffset() or timedelta() for shift in (-DAY, 0, DAY))
-    matches = CronSim(cron.expression, (datetime.fromtimestamp(after, UTC) + offset).replace(tzinfo=None))
+    matches = CronSim(
+        _with_week_until_saturday(cron.expression), (datetime.fromtimestamp(after, UTC) + offset).replace(tzinfo=None)
+    )
     found: list[float] = []
     for match in matches:  # pragma: no branch - a valid expression matches again within the 50 years that cronsim searches
         old, new = (match.replace(tzinfo=zone, fold=fold).timestamp() for fold in (0, 1))  # by the offset of a change
@@ -226,6 +229,12 @@ def _times_after(cron: Cron, after: float) -> Iterator[float]:
         while found and found[0] <= min(old, new):  # no later match has an earlier time
             if (time := heappop(found)) > after:
                 yield (after := time)
+
+
+def _with_week_until_saturday(expression: str) -> str:
+    """Rewrite ``MON/2`` as ``MON-6/2``. cronsim would count on to day 7, which is Sunday again."""
+    *others, weekday = expression.split()
+    return " ".join([*others, re.sub(r"(?<![^,])(0*[0-6]|[A-Za-z]{3})/", r"\1-6/", weekday)])
 
 
 def _milliseconds(every: Every) -> int:

@@ -165,3 +165,12 @@ def test_mistake_is_refused_where_it_is_written(create: Callable[[], object], te
 def test_zone_has_to_be_given_by_its_name() -> None:
     with pytest.raises(SettingsError, match="the name of a time zone"):
         Cron("0 2 * * *", zone=ZoneInfo("Europe/Berlin"))  # type: ignore[arg-type]  # the mistake under test
+
+
+@pytest.mark.parametrize(
+    ("field", "days"),
+    [("MON/2", "Mon Wed Fri"), ("1/3,SAT", "Mon Thu Sat"), ("sun/3", "Wed Sat Sun"), ("1-7/3", "Mon Thu Sun")],
+)
+def test_step_from_a_weekday_ends_on_saturday(field: str, days: str) -> None:
+    monday = datetime(2030, 1, 7, tzinfo=UTC)
+    assert [f"{time:%a}" for time in times_of(Cron(f"0 9 * * {field}"), monday, monday + 7 * DAY)] == days.split()
