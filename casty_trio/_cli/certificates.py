@@ -24,7 +24,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from casty_trio._base.env import Env
 from casty_trio._base.refs.address import certificate_uri
 from casty_trio._base.validation import check_count
-from casty_trio._wire.tls import read_secret_file
+from casty_trio._wire.tls import read_secret_text
 from casty_trio.errors import SettingsError
 
 CLOCK_TOLERANCE: Final = timedelta(minutes=5)
@@ -66,7 +66,8 @@ def run(options: argparse.Namespace, env: Env) -> None:
         _write(options.out, "ca", make_authority(file_name, at=now, days=options.days))
         return
 
-    authority = CertifiedKey(*(read_secret_file(f"{file} in --ca", options.ca / file) for file in ("ca.pem", "ca.key")))
+    texts = (read_secret_text(f"{file} in --ca", options.ca / file) for file in ("ca.pem", "ca.key"))
+    authority = CertifiedKey(*map(str.encode, texts))
     uri = certificate_uri(options.cluster, options.role, options.name or "")
     name = options.name or f"any {options.role} of {options.cluster}"
     made = make_certificate(authority, options.role, [uri], name=name, at=now, days=options.days)

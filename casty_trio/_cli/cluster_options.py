@@ -16,7 +16,7 @@ from casty_trio._cli.state import STORE, create_store
 from casty_trio._client.client import ClusterClient
 from casty_trio._wire.discovery.lookups import parse_address
 from casty_trio._wire.discovery.text_form import DISCOVERIES, from_text
-from casty_trio._wire.tls import Config, read_secret_file
+from casty_trio._wire.tls import Config, read_secret_text
 from casty_trio.errors import SettingsError
 
 ClientCommand = Callable[..., Awaitable[int | None]]  # takes the parsed arguments and an `Env`
@@ -72,10 +72,7 @@ def read_secrets(options: argparse.Namespace, env: Env) -> list[str]:
     Raises:
         SettingsError: a secret is missing or empty.
     """
-    # Line ends are converted as by `Path.read_text`, with which a program reads the same file.
-    secrets = [
-        (str(path), read_secret_file("--secret-file", path).decode().replace("\r\n", "\n")) for path in options.secret_file
-    ]
+    secrets = [(str(path), read_secret_text("--secret-file", path)) for path in options.secret_file]
     # The error omits the name of the variable, because `--secret-env $NAME` passes the secret itself.
     secrets += [("a variable that --secret-env names", env.variable(name) or "") for name in options.secret_env]
     if not secrets and (default := env.variable("CASTY_SECRET")) is not None:

@@ -98,19 +98,27 @@ def _fit_columns(widths: list[int], width: int) -> list[int]:
 
 def wrapped_lines(label: str, text: str, width: int | None) -> list[str]:
     """Wrap a string to ``width``, at spaces if possible. The first line starts with ``label``; the others are indented."""
-    rest = printable(text)
-    lines = list[str]()
     room = None if width is None else max(width - len(label), 2)
-    while room is not None and width_of(rest) > room:
-        head = _prefix(rest, room)
-        head = head[: head.rindex(" ") + 1] if " " in head[len(head) // 2 :] else head
-        lines.append(head.rstrip())
-        rest = rest[len(head) :]
-    return [(" " * len(label) if index else label) + line for index, line in enumerate([*lines, rest])]
+    lines = list[str]()
+    line = ""
+    used = 0
+    for character in printable(text):
+        used += width_of(character)
+        if room is not None and used > room:
+            end = line.rindex(" ") + 1 if " " in line[len(line) // 2 :] else len(line)
+            lines.append(line[:end].rstrip())
+            line = line[end:]
+            used = width_of(line + character)
+        line += character
+    return [(" " * len(label) if index else label) + each for index, each in enumerate([*lines, line])]
 
 
 def printable(text: str) -> str:
     return "".join(each if each.isprintable() else each.encode("unicode_escape").decode() for each in text)
+
+
+def printable_lines(text: str) -> str:
+    return "\n".join(map(printable, text.split("\n")))
 
 
 def width_of(text: str) -> int:

@@ -160,7 +160,7 @@ def test_missing_or_unreadable_file_raises_an_error(tmp_path: Path) -> None:
     with pytest.raises(SettingsError, match=r"has no table \[tool.casty_trio\]"):
         Settings.from_toml(project)
     write(tmp_path, "casty_trio.toml", "").write_bytes(b"\xff")
-    with pytest.raises(SettingsError, match="is not valid TOML"):
+    with pytest.raises(SettingsError, match="save it as UTF-8"):
         Settings.from_toml(tmp_path)
     wrong: Any = 5
     with pytest.raises(SettingsError, match="path must be a path, not 5"):

@@ -33,6 +33,10 @@ class Profile(pydantic.BaseModel):
     age: int = 0
 
 
+class Price(pydantic.BaseModel):
+    amount: Decimal
+
+
 class Account(Entity[int], num_shards=1):
     async def deposit(self, amount: int) -> int:
         self.state += amount
@@ -43,6 +47,9 @@ class Account(Entity[int], num_shards=1):
 
     async def echo(self, profile: Profile, extra: dict[int, Any]) -> tuple[Profile, dict[int, Any]]:
         return profile, extra
+
+    async def book(self, amounts: list[Decimal], price: Price) -> list[Decimal]:
+        return [*amounts, price.amount]
 
     async def plan(self) -> None:
         self.state = 7
@@ -129,6 +136,12 @@ def test_result_is_printed_as_json(call: Run) -> None:
     assert (code, json.loads(text)) == (0, [{"name": "Ann", "age": 0}, {"1": [True, {"a": 1.5}]}])
 
 
+def test_number_for_a_decimal_keeps_its_digits(call: Run) -> None:
+    fields = '{"amounts": [19.90, 1.123456789012345678], "price": {"amount": 12345678901234567.89}}'
+    code, text = call("Account/ann", "book", fields)
+    assert (code, json.loads(text)) == (0, ["19.90", "1.123456789012345678", "12345678901234567.89"])
+
+
 def test_application_error_is_printed_with_its_class_and_fields(call: Run) -> None:
     code, text = call("Account/bob", "withdraw", '{"amount": "2.50"}')
     error = json.loads(text)
@@ -160,7 +173,7 @@ def test_key_counts_for_the_command_and_for_proxies(call: Run, store: str) -> No
         ([f"{LIMITER}/t0", "take", '{"cost": []}'], "wrong argument 'cost'"),
         ([f"{BOARD}/t0", "path"], "neither a sharded type 'Board' nor a service 't0'"),
         (["tests.cli.test_call:Account/ann", "fail"], "For an entity or a workflow, write TYPE/ID"),
-        (["Account/ann", "__init__"], "its methods are deposit, echo, fail, plan, withdraw"),
+        (["Account/ann", "__init__"], "its methods are book, deposit, echo, fail, plan, withdraw"),
         (["Account/ann", "deposit"], "needs the argument 'amount'"),
         (["Account/ann", "deposit", "5"], "have to be a JSON object"),
         (["Account/ann", "deposit", '{"amount": "5"}'], "wrong argument 'amount': Expected `int`, got `str`"),

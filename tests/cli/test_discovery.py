@@ -57,6 +57,21 @@ def test_variable_of_a_flag_is_true_or_false(monkeypatch: pytest.MonkeyPatch, ca
     assert "CASTY_INSECURE is on or off: write true or false, not 'no'" in capsys.readouterr().err
 
 
+def test_spaces_around_a_variable_and_a_comma_at_its_end_are_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("CASTY_HOST", " a ")
+    monkeypatch.setenv("CASTY_SEED", "one, two,\r")
+    parser = OptionParser()
+    parser.add_argument("--host")
+    parser.add_argument("--seed", action="append", default=[])
+    assert vars(parser.parse_args([])) == {"host": "a", "seed": ["one", "two"]}
+
+
+def test_variable_in_quotes_is_refused(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    monkeypatch.setenv("CASTY_ROLE", '"web,mail"')
+    assert main(NODE_WITHOUT_SECRET) == 1
+    assert "CASTY_ROLE starts with a quotation mark" in capsys.readouterr().err
+
+
 def test_error_names_the_variable_with_a_wrong_value(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

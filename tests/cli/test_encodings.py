@@ -26,6 +26,7 @@ def store(tmp_path_factory: pytest.TempPathFactory) -> str:
         async with ClusteredActorSystem("shop", store=path) as system:
             system.serve(Resident)
             await system.entity(Resident, CITY).move(CITY)
+            await system.entity(Resident, "eve").move("a\x9b31m\u202e")
 
     trio.run(fill)
     return path
@@ -45,5 +46,14 @@ def test_only_characters_that_the_encoding_lacks_are_escaped(store: str, encodin
 
 @pytest.mark.parametrize("encoding", ["utf-8", "cp1252", "ascii"])
 def test_json_can_always_be_read_as_utf8(store: str, encoding: str) -> None:
-    [state] = json.loads(output_of(encoding, "state", "ls", store, "--json").decode())["states"]
-    assert state["id"] == CITY
+    states = json.loads(output_of(encoding, "state", "ls", store, "--json").decode())["states"]
+    assert [state["id"] for state in states] == ["eve", CITY]
+
+
+def test_control_characters_of_a_state_are_escaped(store: str) -> None:
+    assert rb"a\x9b31m\u202e" in output_of("utf-8", "state", "show", store, "Resident/eve")
+
+
+def test_control_characters_of_an_error_are_escaped(store: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["state", "show", store, "Resident/\x1b[31m"]) == 1
+    assert r"no state of Resident/\x1b[31m" in capsys.readouterr().err

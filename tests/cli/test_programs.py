@@ -61,6 +61,14 @@ async def test_log_says_where_the_work_of_a_slow_start_function_belongs(tmp_path
         (["tests.cli.program:RoomWithDatabase"], "a function that takes the system, and passes them to system.spawn("),
         (["tests.cli.mail"], "tests.cli.mail:Inbox stores its state: add --store"),
         (["--client-inspect", "tests.cli.mail"], "write a module before --client-... options"),
+        (
+            ["tests.cli.mail", "--store=:memory:", "--client-operate=yes"],
+            "the name of a client, not yes",
+        ),
+        (
+            ["tests.cli.mail", "--store=:memory:", "--client-operate=all"],
+            "no client has the name all: write true",
+        ),
         (["wraps_a_function"], "wraps_a_function:shorten stores its state"),
         (["json", "--store=:memory:"], "json defines no entity, workflow or job"),
         (["only_imports", "--store=:memory:"], "only_imports defines no entity, workflow or job"),

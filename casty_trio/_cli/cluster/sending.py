@@ -15,8 +15,8 @@ from casty_trio._cli.cluster_options import (
     split_entity,
 )
 from casty_trio._cli.imports import import_object
-from casty_trio._cli.output import printable_json
-from casty_trio._wire.serialization.json_values import from_json, to_json
+from casty_trio._cli.output import printable_json, printable_lines
+from casty_trio._wire.serialization.json_values import fields_from_json, from_json, to_json
 from casty_trio._wire.serialization.types.pydantic_models import input_name, is_model, parse_model
 from casty_trio._wire.serialization.types.type_inspection import fields_of, is_data, runtime_class
 from casty_trio.errors import SettingsError
@@ -41,7 +41,8 @@ async def ask_entity(options: argparse.Namespace, env: Env) -> None:
 
 def _format_reply(reply: object, *, as_json: bool) -> str:
     if not as_json:
-        return reply if isinstance(reply, str) else repr(reply)
+        text = reply if isinstance(reply, str) else repr(reply)
+        return printable_lines(text) if sys.stdout.isatty() else text  # a script gets the reply unchanged
     return printable_json(to_json(reply))
 
 
@@ -67,9 +68,10 @@ def _read_message(options: argparse.Namespace) -> tuple[type, dict[str, Any], st
         raise SettingsError(f"{cls!r} is not a message class")
     hints = {field.alias: field.annotation for field in fields_of(cls)} if is_data(cls) else {}
     try:
-        fields = msgspec.json.decode(options.fields, type=dict[str, Any])
+        fields = fields_from_json(options.fields)
         if not is_model(cls):  # a model parses its input itself, with its aliases and validators
-            fields = {name: from_json(value, hints[name]) for name, value in fields.items()}
+            undecoded = msgspec.json.decode(options.fields, type=dict[str, msgspec.Raw])
+            fields = {name: from_json(value, hints[name]) for name, value in undecoded.items()}
     except KeyError as error:
         raise SettingsError(f"{cls.__name__} has no field {error}") from error
     except (ValueError, TypeError, msgspec.MsgspecError) as error:  # in older releases, MsgspecError is not a ValueError

@@ -19,7 +19,7 @@ from casty_trio._base.refs.address import format_address
 from casty_trio._base.validation import import_extra
 from casty_trio._cli.cluster_options import address
 from casty_trio._node.system import ClusteredActorSystem
-from casty_trio._wire.tls import read_secret_file
+from casty_trio._wire.tls import read_secret_text
 from casty_trio.errors import SettingsError
 
 if TYPE_CHECKING:
@@ -81,7 +81,7 @@ class HttpServer:
         from casty_trio.web import admin_app
 
         file: Path | None = options.http_token_file
-        token = env.variable(TOKEN_VARIABLE) if file is None else read_secret_file("--http-token-file", file).decode()
+        token = env.variable(TOKEN_VARIABLE) if file is None else read_secret_text("--http-token-file", file)
         if token is not None and token.strip() in map(str.strip, secrets):
             # Browsers send the token in plain HTTP, and whoever has the secret can join as a node.
             raise SettingsError("the token of --http is the secret of the cluster: 'casty-trio secret' prints another one")

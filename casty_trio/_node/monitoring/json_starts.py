@@ -36,7 +36,7 @@ def encode_start(workflows: WorkflowService, request: EncodeStart) -> EncodedSta
         return EncodedStart(types)
     workflow = workflows.served[request.type].type
     try:
-        argument = workflow.argument_from_json(ArgumentsFromJson("start", request.json).given())
+        argument = workflow.argument_from_json(ArgumentsFromJson("start", request.json).undecoded())
         command = start_command(workflow.options, "", "", RunStart(workflow.encode_argument(argument)))
     except InvalidCallError as error:
         return EncodedStart(types, refusal=str(error))

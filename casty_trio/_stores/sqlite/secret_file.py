@@ -33,6 +33,8 @@ def read_secrets(database: str) -> tuple[str, ...]:
         return tuple(path.read_text("utf-8-sig").split())
     except FileNotFoundError:
         return ()
+    except UnicodeDecodeError:
+        raise OSError(f"{path} is in another encoding: save it as UTF-8") from None
     except PermissionError:
         advice = "give it the owner and the group of the database, and let that group read it if it may write the database"
         raise PermissionError(f"{path} has the secret of the cluster, and this process may not read it: {advice}") from None

@@ -143,7 +143,11 @@ class KubernetesApi:
         return (await self._read("namespace")).strip()
 
     async def _read(self, name: str) -> str:
-        return await self._env.run_sync(partial((self._account / name).read_text, encoding="utf-8"))
+        file = self._account / name
+        try:
+            return await self._env.run_sync(partial(file.read_text, encoding="utf-8-sig"))
+        except UnicodeDecodeError:
+            raise OSError(f"{file} is in another encoding: save it as UTF-8") from None
 
     async def call(self, method: str, path: str, body: object = None) -> ApiResponse:
         """Send a request.

@@ -164,6 +164,8 @@ def _split_proof(proof: bytes) -> list[bytes]:
 def _key(secret: str | bytes) -> bytes:
     if not isinstance(secret, str | bytes | bytearray):
         raise SettingsError(f"a secret is text or bytes, not {type(secret).__name__}: {_REMEDY}")
+    if isinstance(secret, str):
+        secret = secret.removeprefix("\ufeff")  # `Path.read_text` keeps the byte order mark of a file
     key, minimum = (secret.strip().encode(), MIN_CHARACTERS) if isinstance(secret, str) else (bytes(secret), MIN_BYTES)
     if len(key) < minimum:
         raise SettingsError(f"a secret of {len(key)} bytes is too short, {minimum} is the minimum: {_REMEDY}")

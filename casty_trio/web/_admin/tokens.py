@@ -54,7 +54,7 @@ class Tokens:
             raise SettingsError(
                 f"the admin token must be a string of at least {MIN_TOKEN} characters: 'casty-trio secret' prints one"
             )
-        self._own = own
+        self._own = own.removeprefix("\ufeff")  # `Path.read_text` keeps the byte order mark of a file
         self._logged_token = ""
         self._logged_at = -math.inf
 
