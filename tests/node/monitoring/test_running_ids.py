@@ -13,7 +13,7 @@ from casty_trio import Actor, Behaviors, ClusterClient, ClusteredActorSystem
 from casty_trio._base.env import RealEnv
 from casty_trio._cli import commands
 from casty_trio._cli.cluster import running
-from casty_trio._node.monitoring import node_view
+from casty_trio._node.monitoring import running_ids
 from casty_trio.errors import RequestRefusedError, SettingsError
 from casty_trio.settings import AccessSettings
 from casty_trio.testing import Simulation
@@ -56,7 +56,7 @@ async def command(client: ClusterClient, *arguments: str) -> int:
 
 
 def test_pages_have_each_id_once_with_its_node(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(node_view, "CELLS_PER_BATCH", 7)
+    monkeypatch.setattr(running_ids, "CELLS_PER_BATCH", 7)
 
     async def check(sim: Simulation, client: ClusterClient, homes: Homes) -> None:
         found: Homes = []
@@ -77,6 +77,20 @@ def test_prefix_selects_the_ids_that_are_in_memory() -> None:
         await trio.sleep(1)
         page = await client.inspector.running("Room", prefix="zeta-5")
         assert [each.id for each in page.entities] == [f"zeta-{number}" for number in range(50, 60)]
+
+    with_rooms(check)
+
+
+def test_later_page_shows_the_starts_and_stops_since_the_first() -> None:
+    async def check(sim: Simulation, client: ClusterClient, homes: Homes) -> None:
+        await client.inspector.running("Room", limit=1)
+        for each in ("zeta-7", "zeta-8"):
+            await client.proxy(Room, each).close()
+        await trio.sleep(1)
+        for each in ("zeta-8", "zeta-88"):
+            await client.proxy(Room, each).where()
+        page = await client.inspector.running("Room", after="zeta-6")
+        assert [each.id for each in page.entities] == ["zeta-8", "zeta-88", "zeta-9"]
 
     with_rooms(check)
 
