@@ -164,3 +164,34 @@ def test_command_warns_of_locks_and_refuses_another_store(tmp_path: Path) -> Non
 
 def test_threads_that_first_use_a_task_together_get_one_job(tmp_path: Path) -> None:
     Project(tmp_path).play("first_use", "in_threads")
+
+
+STATUS_JOB = """
+import enum
+from casty_trio import job
+
+Status = enum.Enum("Status", "{}")
+
+@job
+def mark(status: Status) -> None:
+    print("marked as", status.name)
+"""
+
+RUN_STATUS_JOB = """
+from status import Status, mark
+
+async def main(system):
+    system.serve(mark)
+    await (await system.job(mark).start(Status.PAID)).result()
+    raise SystemExit
+"""
+
+
+@pytest.mark.parametrize("project", long_after(1, ["postgres", "sqlite"]), indirect=True)
+def test_node_of_a_release_with_a_shifted_enum_ends_with_the_cure(project: Project) -> None:
+    """W16."""
+    (project.folder / "program.py").write_text(RUN_STATUS_JOB)
+    (project.folder / "status.py").write_text(STATUS_JOB.format("NEW PAID"))
+    assert "marked as PAID" in project.manage("casty_node", "program:main")
+    (project.folder / "status.py").write_text(STATUS_JOB.format("NEW APPROVED PAID"))
+    assert "add new ones at the end" in project.manage("casty_node", "program:main", code=1).splitlines()[-1]

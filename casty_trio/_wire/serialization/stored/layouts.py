@@ -96,7 +96,7 @@ def _meanings(codec: Codec, info: TypeInfo) -> dict[str, str]:
     # `CattrsHooks` encodes the types that are not native. It stores fields and members by name, except those of a flag.
     is_native = codec.inspector.native(info.annotation)
     if info.kind is TypeKind.ENUM and (is_native or issubclass(info.cls, enum.Flag)):
-        return {repr(member.value): member.name for member in info.cls}
+        return {repr(member.value): str(member.name) for member in info.cls}
     if info.kind is TypeKind.DATA and is_native and is_array_class(info):
         return {f"at position {position}": field.key for position, field in enumerate(info.fields)}
     return {}
