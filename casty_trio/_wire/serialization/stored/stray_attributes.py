@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import is_dataclass
 from functools import cached_property
 from inspect import getattr_static, ismethoddescriptor
 from typing import Any, Final
@@ -31,7 +30,8 @@ class StrayAttributes:
         possible_types = self._registry.possible_types
         holders = [info for info in possible_types(self._state_type) if info.kind in _HOLDER_KINDS]
         nested = [inner for holder in holders for part in holder.parts for inner in possible_types(part)]
-        return frozenset(info.cls for info in nested if info.kind is TypeKind.DATA and is_dataclass(info.cls))
+        classes: list[type] = [info.cls for info in nested if info.kind is TypeKind.DATA]
+        return frozenset(cls for cls in classes if hasattr(cls, "__dataclass_fields__"))
 
     def check_nested_objects(self, state: object) -> None:
         """Raise an `EncodeError` if an object in a state that has been encoded has an attribute that is not stored."""

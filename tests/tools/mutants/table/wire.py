@@ -172,6 +172,12 @@ MUTANTS = [
         ("RunHandle._replay_arguments", "command.action == 'start'", "False"),
     ),
     mutant(
+        "W15-parameters",
+        "a step runs with an argument that breaks its constraint",
+        "wire/serialization/test_parameter_constraints.py::test_invalid_value_does_not_run",
+        ("StepAttempts._call", "attempt.attempt == 1", "False"),
+    ),
+    mutant(
         "W15-default",
         "a changed default pauses a workflow that has started another",
         "workflows/releases/test_replays.py::test_changed_default_of_an_object_that_run_builds_does_not_pause_it",
