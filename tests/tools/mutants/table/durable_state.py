@@ -314,4 +314,34 @@ MUTANTS = [
         "durable/engine/test_snapshots.py::test_next_event_replaces_an_outdated_snapshot_although_none_is_due",
         ("DurableState.on_outdated_snapshot", "self._needs_snapshot = True", "pass"),
     ),
+    mutant(
+        "D17",
+        "a planned stop does not save a kept value",
+        "durable/engine/test_kept_faults.py::test_planned_stop_stores_the_value",
+        ("Keeper.close", "self.row.queue(self._value)", "pass"),
+    ),
+    mutant(
+        "D17-background",
+        "a kept value is saved only at the end",
+        "durable/engine/test_kept_faults.py::test_change_is_stored_after_save_every",
+        ("Keeper._save_if_free", "self._save_in_background()", "pass"),
+    ),
+    mutant(
+        "D17-fence",
+        "the save of a replaced owner seems to succeed",
+        "durable/engine/test_kept_faults.py::test_replaced_owner_cannot_save",
+        ("Keeper.save", "row.loss is not None", "False"),
+    ),
+    mutant(
+        "D18",
+        "the value of a stopped actor never expires",
+        "durable/engine/test_kept_expiry.py::test_unused_value_leaves_the_store_without_a_new_object",
+        ("KeptRow.resume_expiry", "idle or 0.0", "0.0"),
+    ),
+    mutant(
+        "D18-use",
+        "a value expires while it is in use",
+        "durable/engine/test_kept_expiry.py::test_each_call_postpones_the_expiry",
+        ("Keeper.release", "self.row.on_used()", "pass"),
+    ),
 ]

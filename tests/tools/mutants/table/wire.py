@@ -259,6 +259,6 @@ MUTANTS = [
         "W16-class",
         "a renamed entity class starts empty",
         "durable/entities/test_type_records.py::test_renamed_class_is_refused_until_it_has_a_name",
-        ("TypeRecords._refuse_renamed_class", "old.module == new.module", "False"),
+        ("TypeRecords._refuse_renamed_class", "old.may_have_become(new)", "False"),
     ),
 ]

@@ -1,0 +1,129 @@
+"""The ``expire_after`` of a `kept` attribute."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from datetime import timedelta
+from math import inf
+from typing import Any
+
+import anyio
+import pytest
+import trio
+from trio.testing import MockClock
+
+from casty_trio import Actor, Behaviors, Passivation, kept, reentrant
+from casty_trio.stores import MemoryStore
+from casty_trio.testing import TestSystem
+
+pytestmark = pytest.mark.anyio
+
+
+def session_class(expire_after: float | timedelta, starts: list[object]) -> Any:
+    class Session(Actor):
+        user = kept(str, default=None, expire_after=expire_after)
+
+        def __init__(self) -> None:
+            starts.append(self)
+
+        async def log_in(self, user: str | None) -> None:
+            self.user = user
+
+        async def read(self) -> str | None:
+            return self.user
+
+        @reentrant
+        async def follow(self) -> AsyncIterator[str | None]:
+            while True:
+                yield self.user
+
+    return Session
+
+
+def start(system: TestSystem, expire_after: float | timedelta = 600, idle: float = inf, starts: Any = None) -> Any:
+    cls = session_class(expire_after, [] if starts is None else starts)
+    system.spawn(Behaviors.sharded(cls, passivation=Passivation(idle)))
+    return system.proxy(cls, "a")
+
+
+async def is_stored(system: TestSystem, kind: str = "Session", name: str = "a") -> bool:
+    row = await system.store.read(kind, name)
+    return row is not None and row.state is not None
+
+
+@pytest.mark.parametrize("idle", [inf, 30])
+async def test_unused_value_leaves_the_store_without_a_new_object(entity_system: TestSystem, idle: float) -> None:
+    """D18."""
+    starts: list[object] = []
+    session = start(entity_system, timedelta(minutes=10), idle, starts)
+    await session.log_in("ann")
+    await entity_system.advance(590)
+    assert await is_stored(entity_system)
+
+    await entity_system.advance(11)
+    assert (await is_stored(entity_system), len(starts)) == (False, 1)
+    assert await entity_system.store.list_messages(None, 0, 10) == []
+    assert await session.read() is None
+
+
+@pytest.mark.parametrize("idle", [inf, 30])
+async def test_each_call_postpones_the_expiry(entity_system: TestSystem, idle: float) -> None:
+    """D18."""
+    session = start(entity_system, idle=idle)
+    await session.log_in("ann")
+    for _ in range(3):
+        await entity_system.advance(590)
+        assert await session.read() == "ann"
+
+
+async def test_value_of_a_singleton_expires(entity_system: TestSystem) -> None:
+    cls = session_class(600, [])
+    entity_system.spawn(Behaviors.singleton(cls))
+    await entity_system.proxy(cls).log_in("ann")
+    await entity_system.advance(10)
+    assert await is_stored(entity_system, "", "Session")
+    await entity_system.advance(600)
+    assert not await is_stored(entity_system, "", "Session")
+
+
+@pytest.mark.parametrize(("expire_after", "expected"), [(600, None), (60, None), (7200, "ann"), (inf, "ann")])
+async def test_next_release_decides_about_the_expiry(expire_after: float, expected: str | None) -> None:
+    store = MemoryStore()
+    async with TestSystem(store=store) as system:
+        await start(system).log_in("ann")
+    async with TestSystem(store=store) as system:
+        session = start(system, expire_after)
+        await system.advance(700)
+        assert await session.read() == expected
+
+
+async def test_value_gets_an_expiry_at_its_next_use() -> None:
+    store = MemoryStore()
+    async with TestSystem(store=store) as system:
+        await start(system, inf).log_in("ann")
+    async with TestSystem(store=store) as system:
+        assert await start(system, idle=30).read() == "ann"
+        await system.advance(601)
+        assert not await is_stored(system)
+
+
+async def test_none_deletes_an_optional_value_with_its_timer(entity_system: TestSystem) -> None:
+    session = start(entity_system)
+    for user in ("ann", None):
+        await session.log_in(user)
+        await entity_system.advance(6)
+    assert (await is_stored(entity_system), await entity_system.store.list_messages(None, 0, 10)) == (False, [])
+
+
+def test_open_stream_keeps_the_value_and_then_the_stored_timer_deletes_it() -> None:
+    async def main() -> None:
+        async with TestSystem() as system:
+            session = start(system, 20)
+            await session.log_in("ann")
+            async with system.stream(session.follow) as users:
+                await anyio.sleep(60)
+                assert await anext(users) == "ann"
+            await anyio.sleep(30)
+            assert not await is_stored(system)
+
+    trio.run(main, clock=MockClock(autojump_threshold=0))

@@ -1,0 +1,192 @@
+"""`kept` values in a new release, in an outage of the store, and with a second owner."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, make_dataclass
+from typing import Any
+
+import anyio
+import pytest
+import trio
+
+from casty_trio import Actor, Behaviors, ClusteredActorSystem, kept, reentrant
+from casty_trio._durable.engine import service
+from casty_trio._stores.records import StateClaim
+from casty_trio.errors import (
+    ActorFailedError,
+    EncodeError,
+    OutcomeUnknownError,
+    SettingsError,
+    StoreUnavailableError,
+    UsageError,
+)
+from casty_trio.stores import MemoryStore
+from casty_trio.testing import ActorFailures, SimulatedEnv, Simulation, TestSystem, simulate
+
+BOTH_KINDS = pytest.mark.parametrize("wrap", [Behaviors.sharded, Behaviors.singleton])
+
+
+@dataclass
+class Limit:
+    tokens: int = 0
+
+
+@dataclass
+class Bucket:
+    used: int = 0
+    limit: Limit = field(default_factory=Limit)
+
+
+class Meter(Actor):
+    bucket = kept(Bucket)
+
+    async def add(self) -> int:
+        self.bucket.used += 1
+        return self.bucket.used
+
+    async def mistype(self, is_nested: bool) -> None:
+        setattr(self.bucket.limit if is_nested else self.bucket, "tokns", 1)  # noqa: B010 - type checkers find it
+
+    @reentrant
+    async def save(self) -> None:
+        await self.add()
+        await self.ctx.save()
+
+
+def proxy_of(system: TestSystem, wrap: Any, cls: Any, name: str | None = None) -> Any:
+    ref = system.spawn(wrap(cls), name)
+    return system.proxy(cls, ref if wrap is Behaviors.singleton else system.entity_ref(name or cls.__name__, "a"))
+
+
+@pytest.mark.anyio
+@BOTH_KINDS
+async def test_planned_stop_stores_the_value(wrap: Any) -> None:
+    """D17."""
+    store = MemoryStore()
+    for expected in (1, 2):
+        async with TestSystem(store=store) as system:
+            assert await proxy_of(system, wrap, Meter).add() == expected
+
+
+@pytest.mark.anyio
+async def test_change_is_stored_after_save_every(entity_system: TestSystem) -> None:
+    """D17."""
+    await proxy_of(entity_system, Behaviors.sharded, Meter).add()
+    await entity_system.advance(5)
+    assert await entity_system.store.read("Meter", "a") is not None
+
+
+@pytest.mark.anyio
+async def test_replaced_owner_cannot_save(entity_system: TestSystem, actor_failures: ActorFailures) -> None:
+    """D17."""
+    actor_failures.allow(OutcomeUnknownError)
+    meter = proxy_of(entity_system, Behaviors.sharded, Meter)
+    await meter.save()
+    [before] = await entity_system.store.claim([StateClaim("Meter", "a", number=1, cluster=1)])
+    with pytest.raises(ActorFailedError, match="another owner"):
+        await meter.save()
+    assert await entity_system.store.read("Meter", "a") == before
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize(("is_nested", "place"), [(False, "self.bucket.tokns"), (True, "Limit.tokns")])
+async def test_mistyped_field_is_refused(
+    entity_system: TestSystem, actor_failures: ActorFailures, is_nested: bool, place: str
+) -> None:
+    actor_failures.allow(EncodeError)
+    meter = proxy_of(entity_system, Behaviors.sharded, Meter)
+    await meter.mistype(is_nested)
+    with pytest.raises(ActorFailedError, match=f"{place}, which would not be stored: correct the name"):
+        await meter.save()
+
+
+@pytest.mark.parametrize("options", [{"default": 0}, {"save_every": 0}, {"expire_after": -1}, {"expire_after": None}])
+def test_wrong_option_is_refused(options: dict[str, Any]) -> None:
+    with pytest.raises(SettingsError, match=next(iter(options))):
+        kept(int, **options)
+
+
+# --- Releases ---------------------------------------------------------------------------------------------------------
+
+
+async def run_release(store: MemoryStore, wrap: Any, class_name: str, field_name: str, name: str | None = None) -> int:
+    state = make_dataclass("Usage", [(field_name, int, 0)], namespace={"__module__": __name__})
+
+    async def add(self: Any) -> int:
+        setattr(self.usage, field_name, getattr(self.usage, field_name) + 1)
+        return int(getattr(self.usage, field_name))
+
+    cls = type(class_name, (Actor,), {"usage": kept(state), "add": add, "__module__": __name__})
+    async with TestSystem(store=store) as system:
+        result: int = await proxy_of(system, wrap, cls, name).add()
+    return result
+
+
+@pytest.mark.trio
+@BOTH_KINDS
+async def test_renamed_class_is_refused_until_it_has_its_old_name(wrap: Any) -> None:
+    store = MemoryStore()
+    await run_release(store, wrap, "Old", "used")
+    with pytest.raises(UsageError, match='write name="Old" in the call of spawn'):
+        await run_release(store, wrap, "New", "used")
+    assert await run_release(store, wrap, "New", "used", name="Old") == 2
+
+
+@pytest.mark.trio
+@BOTH_KINDS
+async def test_renamed_field_is_refused(wrap: Any) -> None:
+    store = MemoryStore()
+    await run_release(store, wrap, "Usages", "used")
+    with pytest.raises(UsageError, match="would misread its stored states"):
+        await run_release(store, wrap, "Usages", "spent")
+
+
+# --- Outages ----------------------------------------------------------------------------------------------------------
+
+
+def in_an_outage(check: Any) -> None:
+    """Call ``check`` with a node that has lost its store, and with the function that ends the outage."""
+
+    async def scenario(sim: Simulation) -> None:
+        async def program(env: SimulatedEnv, name: str) -> None:
+            async with ClusteredActorSystem("plant", name, env=env, store=MemoryStore(), insecure=True) as node:
+                node.spawn(Behaviors.sharded(Meter))
+                await node.proxy(Meter, "a").add()
+                await check(node, sim.host("a").lose_store())
+
+        await sim.host("a").run(program)
+
+    simulate(scenario, seed=1)
+
+
+def test_outage_queues_one_copy_of_a_value() -> None:
+    async def check(node: ClusteredActorSystem, end_outage: Any) -> None:
+        meter = node.proxy(Meter, "a")
+        for _ in range(10):
+            with anyio.move_on_after(6):
+                await meter.save()
+        assert node.report().store.unstored == 1
+
+        end_outage()
+        await meter.save()
+        assert await meter.add() == 13
+
+    in_an_outage(check)
+
+
+def test_outage_limits_the_actors_that_wait_for_their_value(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(service, "MAX_LOADING", 5)
+
+    async def check(node: ClusteredActorSystem, end_outage: Any) -> None:
+        for number in range(30):
+            node.tell(node.proxy(Meter, f"m{number}").add)
+            await trio.sleep(0.5)
+        assert node.report().store.loading <= 5
+        with pytest.raises(StoreUnavailableError, match="starts no further entity"):
+            await node.proxy(Meter, "new").add()
+
+        end_outage()
+        await trio.sleep(10)
+        assert await node.proxy(Meter, "m29").add() == 2
+
+    in_an_outage(check)
