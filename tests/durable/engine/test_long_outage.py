@@ -222,3 +222,26 @@ def test_parked_tells_are_stored_or_dead_letters_when_the_node_stops(is_store_ba
         assert anyio.run(count_stored) == len(NAMES)
     else:
         assert len([each for each in dead_letters if "new-" in each.recipient.path]) == len(NAMES)
+
+
+def test_large_parked_tells_are_not_dropped_for_lack_of_room() -> None:
+    def document(entity_id: str) -> Behavior[bytes]:
+        def on_command(ctx: object, size: int, content: bytes) -> int:
+            handled.append(entity_id)
+            return len(content)
+
+        return Behaviors.durable_state(initial_state=0, on_command=on_command)
+
+    async def body(bank: Bank) -> None:
+        bank.node.spawn(Behaviors.sharded(document, num_shards=1), "document")
+        bank.node.entity_ref("document", "first").tell(b"")
+        await anyio.sleep(1)
+        await bank.start_outage(waiting=LIMIT, seconds=1)
+        for name in NAMES[:200]:
+            bank.node.entity_ref("document", name).tell(content)
+        await bank.end_outage(1)
+        await anyio.sleep(10)
+
+    handled, content = [], bytes(1_000_000)
+    run(body)
+    assert len(handled) == 201

@@ -240,3 +240,25 @@ async def test_constraint_without_pydantic_gets_a_warning(monkeypatch: pytest.Mo
     async with TestSystem() as system:
         assert await (await system.start(taker(Annotated[int, Gt(0)]))).take(5) == 5
     assert "is not checked, because that needs pydantic 2" in caplog.text
+
+
+@pytest.mark.parametrize("how", ["entity", "job", "step"])
+async def test_value_that_has_passed_a_validator_is_not_validated_again(how: str) -> None:
+    """A route has converted the value, and a predicate about the time no longer holds."""
+    release = Release(Annotated[int, Field(gt=0), AfterValidator(lambda amount: -amount), Predicate(lambda _: False)])
+    async with TestSystem() as system:
+        release.serve(system)
+        await release.call(system, how, -5)
+        await system.advance(100)
+        assert release.ran == [-5]
+
+
+async def test_job_gets_its_model_as_the_validators_have_left_it() -> None:
+    mail = create_model("Mail", to=(Annotated[UserId, Field(min_length=1)], ...))
+    release = Release(mail)
+    async with TestSystem() as system:
+        system.serve(release.pay)
+        await (await system.job(release.pay).start(mail(to="user:user:1"))).result()
+        with pytest.raises(InvalidCallError):
+            await system.job(release.pay).start(mail.model_construct(to=""))
+    assert [each.to for each in release.ran] == ["user:1"]
