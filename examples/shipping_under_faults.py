@@ -18,7 +18,7 @@ import trio
 from casty_trio import ClusteredActorSystem, Entity
 from casty_trio.errors import AskError, NodeDownedError
 from casty_trio.stores import MemoryStore
-from casty_trio.testing import SimulatedEnv, Simulation, simulate
+from casty_trio.testing import Conditions, SimulatedEnv, Simulation, simulate
 
 PORT = 25_520
 NODES = ("node-1", "node-2", "node-3")
@@ -60,17 +60,21 @@ async def order_items(system: ClusteredActorSystem, customer: str, confirmations
 
 
 async def inject_fault(sim: Simulation) -> None:
-    """Crash a node, pause it, or cut its connections to another one. The seed decides."""
+    """Crash a node, pause it, delay what it sends, or cut its connections to another one. The seed decides."""
     rng = sim.rng("faults")
     name, other = rng.sample(NODES, 2)
     host = sim.host(name)
-    match rng.choice(["crash", "pause", "cut"]):
+    match rng.choice(["crash", "pause", "delay", "cut"]):
         case "crash":
             host.crash()
         case "pause":
             host.pause()
             await trio.sleep(rng.uniform(1, 4))
             host.resume()
+        case "delay":  # orders still arrive, but their confirmations come too late
+            sim.network.set_conditions(Conditions(stalled=True), one_way=(name, other))
+            await trio.sleep(rng.uniform(2, 4))
+            sim.network.set_conditions(Conditions(), one_way=(name, other))
         case "cut":
             sim.network.cut(name, other)
 
