@@ -123,6 +123,33 @@ def test_call_by_key_leaves_a_silent_node_before_its_connection_ends() -> None:
     assert result == runs[1]
 
 
+def test_call_that_silences_each_node_leaves_only_the_first() -> None:
+    async def scenario(sim: Simulation) -> None:
+        async def pause_each_node_that_gets_the_call() -> None:
+            for count in range(3):
+                while len(runs) <= count:  # noqa: ASYNC110 - the clock is virtual
+                    await anyio.sleep(0.1)
+                tasks.start_soon(pause, runs[count])
+
+        async def pause(name: str) -> None:
+            sim.host(name).pause()
+            await anyio.sleep(7.5)
+            sim.host(name).resume()
+
+        async with cluster(sim) as nodes:
+            await nodes.form("n1", "n2", "n3", "n4", "n5")
+            for name in ("n3", "n4", "n5"):
+                offer(nodes.systems[name], name, runs)
+            await anyio.sleep(1)
+            async with anyio.create_task_group() as tasks:
+                tasks.start_soon(pause_each_node_that_gets_the_call)
+                assert await nodes.systems["n1"].proxy(Model, MODEL).embed(0.5) == runs[1]
+                tasks.cancel_scope.cancel()
+
+    runs: list[str] = []
+    run(scenario)
+
+
 def test_error_of_a_repeated_call_does_not_deny_the_first_run() -> None:
     async def scenario(sim: Simulation) -> None:
         async def stop() -> None:
