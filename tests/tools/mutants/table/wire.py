@@ -202,7 +202,7 @@ MUTANTS = [
         ("ContactFinder._dial", "is_seed and not self._finds_members", "True"),
     ),
     mutant(
-        "W3-certificate",
+        "W3-relay",
         "a relay with its own certificate reads the messages",
         "wire/transport/test_secret_tls.py::test_relay_with_its_own_certificate_is_refused",
         ("encrypt", "sha256(encrypted.peer_certificate).digest() != fingerprint", "False"),
