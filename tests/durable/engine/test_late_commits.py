@@ -124,7 +124,7 @@ async def test_late_claim_does_not_displace_the_owner_of_its_own_system(autojump
         system.serve(Tally)
         tally = system.entity(Tally, "a")
         assert await tally.add() == 1
-        first_claim = store.claims[-1]
+        [first_claim] = [claims for claims in store.claims if claims[0].kind == "Tally"]
         store.lose_next = True
         assert await tally.add() == 2
         await store.claim(first_claim)
