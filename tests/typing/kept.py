@@ -4,7 +4,7 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import assert_type
 
-from casty_trio import Actor, kept
+from casty_trio import Actor, Passivation, kept
 
 
 @dataclass
@@ -35,3 +35,6 @@ class Scores(Actor):
 
     async def read(self) -> None:
         assert_type(self.scores, dict[str, int])
+
+
+assert_type(Passivation(idle=timedelta(minutes=1)).idle, float)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from abc import ABCMeta, abstractmethod
 from collections.abc import Callable
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, NoReturn, Self, TypeVar, final
 
 import msgspec
@@ -209,7 +210,7 @@ class BroadcastRef(ActorRef[M_contra]):
 
     @abstractmethod
     async def ask_each(
-        self, msg_factory: Callable[[ActorRef[R]], Any], *, timeout: float = ASK_TIMEOUT, watch: bool = False
+        self, msg_factory: Callable[[ActorRef[R]], Any], *, timeout: float | timedelta = ASK_TIMEOUT, watch: bool = False
     ) -> tuple[R, ...]:
         """Ask all actors. `ActorSystem.ask` calls this method."""
 

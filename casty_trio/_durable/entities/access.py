@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator
+from datetime import timedelta
 from typing import Any, TypeVar
 
 from casty_trio._base.interfaces.context import EntityShape
@@ -33,7 +34,7 @@ class EntityAccess(ABC):
         id: str,  # noqa: A002 - the usual name
         /,
         *,
-        call_timeout: float | None = None,
+        call_timeout: float | timedelta | None = None,
         idempotency_key: str | None = None,
     ) -> E:
         """Return a proxy for an entity on any node. This sends nothing, and the entity need not exist.
