@@ -3,11 +3,13 @@
 import io
 import json
 from contextlib import redirect_stdout
+from unittest.mock import patch
 
 import pytest
 import trio
 
 from casty_trio import ClusteredActorSystem, Entity
+from casty_trio._cli.cluster.sending import _format_reply
 from casty_trio._cli.commands import main
 
 CITY = "Łódź🏙"
@@ -57,3 +59,9 @@ def test_control_characters_of_a_state_are_escaped(store: str) -> None:
 def test_control_characters_of_an_error_are_escaped(store: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["state", "show", store, "Resident/\x1b[31m"]) == 1
     assert r"no state of Resident/\x1b[31m" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("is_terminal", "expected"), [(True, "a\\x1b[31m\nb"), (False, "a\x1b[31m\nb")])
+def test_reply_of_ask_is_escaped_only_for_a_terminal(is_terminal: bool, expected: str) -> None:
+    with patch("sys.stdout", isatty=lambda: is_terminal):
+        assert _format_reply("a\x1b[31m\nb", as_json=False) == expected
