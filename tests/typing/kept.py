@@ -19,7 +19,6 @@ class Limiter(Actor):
         assert_type(self.bucket, Bucket)
         assert_type(self.ctx.now(), datetime)
         self.bucket = Bucket()
-        self.bucket = None  # type: ignore[assignment] # pyright: ignore[reportAttributeAccessIssue]
 
 
 class Session(Actor):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeAlias, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeAlias, TypeVar, cast, overload
 
 from casty_trio._base.refs.call import ActorBase
 from casty_trio._base.validation import refuse, to_seconds
@@ -64,7 +64,7 @@ class kept(Generic[T]):  # noqa: N801 - a descriptor, like `property`
         self._save_every = to_seconds("save_every", save_every, positive=True, finite=True)
         self._expire_after = float(to_seconds("expire_after", expire_after, positive=True))
         self._is_optional = default is None
-        self._type: Any = cls | None if self._is_optional else cls
+        self._type: Any = cast("Any", cls) | None if self._is_optional else cls
         self._create: Callable[[], object] = type(None) if self._is_optional else cls
         self._name = ""
         self._title = ""
@@ -107,7 +107,7 @@ def missing_store(cls: type) -> UsageError:
 def record_kept(cls: type) -> None:
     """Find the kept attribute of a new `Actor` class for `kept_of`. Raises a `UsageError` if the class has several."""
     members: dict[str, Any] = {name: member for base in reversed(cls.__mro__) for name, member in vars(base).items()}
-    found = {name: member for name, member in members.items() if isinstance(member, kept)}
+    found: dict[str, kept[Any]] = {name: member for name, member in members.items() if isinstance(member, kept)}
     if len(found) > 1:
         raise UsageError(f"{cls.__name__} can keep only one value: make {' and '.join(found)} the fields of one dataclass")
 

@@ -76,6 +76,14 @@ async def test_each_call_postpones_the_expiry(entity_system: TestSystem, idle: f
         assert await session.read() == "ann"
 
 
+async def test_inspect_shows_the_stored_value_and_its_expiry(entity_system: TestSystem) -> None:
+    await start(entity_system, idle=30).log_in("ann")
+    await entity_system.advance(100)
+    detail = await entity_system.inspector.entity("Session", "a")
+    assert detail.state is not None
+    assert (detail.state.json, [each.timer for each in detail.timers]) == ("ann", ["casty_trio.expire_after"])
+
+
 async def test_value_of_a_singleton_expires(entity_system: TestSystem) -> None:
     cls = session_class(600, [])
     entity_system.spawn(Behaviors.singleton(cls))

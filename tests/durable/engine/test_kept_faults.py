@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field, make_dataclass
+from pathlib import Path
 from typing import Any
 
 import anyio
@@ -10,6 +11,7 @@ import pytest
 import trio
 
 from casty_trio import Actor, Behaviors, ClusteredActorSystem, kept, reentrant
+from casty_trio._cli.commands import main
 from casty_trio._durable.engine import service
 from casty_trio._stores.records import StateClaim
 from casty_trio.errors import (
@@ -190,3 +192,22 @@ def test_outage_limits_the_actors_that_wait_for_their_value(monkeypatch: pytest.
         assert await node.proxy(Meter, "m29").add() == 2
 
     in_an_outage(check)
+
+
+# --- Operators --------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("wrap", "name"), [(Behaviors.sharded, "Meter/a"), (Behaviors.singleton, "/Meter")])
+def test_commands_show_and_delete_a_value(tmp_path: Path, capsys: pytest.CaptureFixture[str], wrap: Any, name: str) -> None:
+    store = str(tmp_path / "plant.db")
+
+    async def add() -> int:
+        async with ClusteredActorSystem("plant", store=store) as node:
+            node.spawn(wrap(Meter))
+            return await (node.proxy(Meter) if name == "/Meter" else node.proxy(Meter, "a")).add()
+
+    assert trio.run(add) == 1
+    assert main(["state", "show", store, name, "--json"]) == 0
+    assert '"used":1' in capsys.readouterr().out.replace(" ", "")
+    assert main(["state", "delete", store, name]) == 0
+    assert trio.run(add) == 1

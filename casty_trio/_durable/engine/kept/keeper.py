@@ -63,7 +63,7 @@ class Keeper:
 
     def hold(self) -> None:
         """Start no background save until `release`. A save that is due starts first, or a busy actor would never save."""
-        if self.row.may_expire:
+        if self.row.may_expire and self.row.has_expired:
             self._delete_if_expired()
         if self._is_due:
             self._save_in_background()

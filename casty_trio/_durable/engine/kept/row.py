@@ -121,7 +121,8 @@ class KeptRow:
         if self.may_expire and (has_changed or (sets_timer and not self.changes.is_empty)):
             message = self.state.try_encode(self.declared._expire_after)
             assert message is not None
-            outcome.timers[EXPIRY] = StoredMessage(*self.key, message, EXPIRY, self._time_left)
+            delay = self.used_at + self.declared._expire_after - self.cell.runtime.clock()
+            outcome.timers[EXPIRY] = StoredMessage(*self.key, message, EXPIRY, delay)
         if outcome.needs_commit:
             self._add(outcome)
 
@@ -161,12 +162,8 @@ class KeptRow:
         self._was_used = True
 
     @property
-    def _time_left(self) -> float:
-        return self.used_at + self.declared._expire_after - self.cell.runtime.clock()
-
-    @property
     def has_expired(self) -> bool:
-        return self._time_left <= ROUNDING
+        return self.cell.runtime.clock() - self.used_at >= self.declared._expire_after - ROUNDING
 
     def resume_expiry(self, idle: float | None) -> None:
         """Continue the expiry of a loaded value after ``idle`` seconds without a use; None if it has no stored timer.
