@@ -109,6 +109,8 @@ async def control_jobs(peer: Peer) -> None:
     handle = await peer.api.job(pay).start()
     await handle.result()
     await handle.info()
+    for _ in range(2):  # the second start reads the first one
+        await peer.api.job(pay, id="twice").start()
     await peer.n1.job(pay, delay=3600).start()
     assert await peer.api.find(pay).cancel(force=True)
     await peer.api.inspector._send(requests.EncodeStart("pay", "{}"))

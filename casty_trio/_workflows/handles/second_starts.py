@@ -46,7 +46,7 @@ async def check_repetitions(
     while starts:
         reply = await runs.request(ReadStarts(job.options.name, [each.command.id for each in starts[:MAX_READ_STARTS]]))
         for second, first in zip(starts, reply.starts, strict=False):
-            if first is None or not (other := _difference(job, first, second)):
+            if first is None or not (other := _name_other_value(job, first, second)):
                 continue
             name = f"{second.command.kind}/{second.command.id}"
             problem = f"start of {name} has had no effect, because this id was started with {other}{note}"
@@ -58,7 +58,7 @@ async def check_repetitions(
         starts = starts[len(reply.starts) :]
 
 
-def _difference(job: WorkflowType, first: FirstStart, second: SecondStart) -> str:
+def _name_other_value(job: WorkflowType, first: FirstStart, second: SecondStart) -> str:
     """Return the words for a value in which a start differs from the first one with its id; "" for a repetition."""
     command = second.command
     argument = decode_record(RunStart, command.body).argument

@@ -393,6 +393,6 @@ MUTANTS = [
         "F2-other-arguments",
         "a second start of a job with other arguments is dropped in silence",
         "workflows/jobs/test_second_starts.py::test_start_with_other_arguments_is_refused_also_after_the_end",
-        ("_difference", "argument != first.argument", "False"),
+        ("_name_other_value", "argument != first.argument", "False"),
     ),
 ]
