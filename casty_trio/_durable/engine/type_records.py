@@ -24,7 +24,7 @@ from casty_trio._stores.records import StateClaim
 from casty_trio._stores.runs.records import RunQuery
 from casty_trio._stores.state_index import StateQuery
 from casty_trio._stores.system_records import SERVED_TYPES, decode_record, update_record
-from casty_trio._wire.serialization.stored.layouts import Layout, find_change, layout_of
+from casty_trio._wire.serialization.stored.layouts import TypeLayout, find_change, layout_of
 from casty_trio._wire.serialization.stored.state_codec import StateCodec, stored_name
 from casty_trio._wire.serialization.types.type_names import defined_class, wire_name
 from casty_trio.errors import CastyError, StaleOwnerError, UnsupportedTypeError, UsageError
@@ -40,28 +40,28 @@ EVENTS: Final = "events "
 """The place of the states of a type, and the start of the place of each class of its events. Its wire name follows."""
 
 
-class Definition(msgspec.Struct, frozen=True):
+class ClassOutline(msgspec.Struct, frozen=True):
     """The module and the public methods of a class, by which it is recognized after it was renamed."""
 
     module: str
     methods: list[str]
     is_actor: bool = False  # otherwise, it is an `Entity`
 
-    def may_have_become(self, new: Definition) -> bool:
+    def may_have_become(self, new: ClassOutline) -> bool:
         return (self.module, self.is_actor) == (new.module, new.is_actor) and set(self.methods) <= set(new.methods)
 
 
 class TypeRecord(msgspec.Struct, frozen=True):
     """The stored record of one type. ``layouts`` has the accepted layouts of each place, with the last used one last."""
 
-    definition: Definition | None = None
-    layouts: dict[str, list[Layout]] = {}
+    definition: ClassOutline | None = None
+    layouts: dict[str, list[TypeLayout]] = {}
 
 
 class Place(msgspec.Struct, frozen=True):
     """One kind of stored values of a type, such as its states. ``has_values`` asks the store whether any exist."""
 
-    layout: Layout
+    layout: TypeLayout
     has_values: Callable[[], Awaitable[object]]
 
 
@@ -85,7 +85,7 @@ class TypeRecords:
         state_type: Any,
         *,
         parameters: Mapping[tuple[str, str], Any] = {},
-        definition: Definition | None = None,
+        definition: ClassOutline | None = None,
         defined_names: Callable[[], Collection[str]] | None = None,
     ) -> None:
         """Check a sharded type in a task. Its actors load no state until it has passed, and a refusal ends the node.
@@ -149,7 +149,7 @@ class TypeRecords:
     def _start_check(
         self,
         name: str,
-        definition: Definition | None,
+        definition: ClassOutline | None,
         places: dict[str, Place],
         check_type: Callable[[TypeRecord | None], Awaitable[None]] | None = None,
     ) -> None:
@@ -181,7 +181,7 @@ class TypeRecords:
                 replaced.append(key)
         return replaced
 
-    async def _refuse_renamed_state(self, name: str, state_type: Any, record: TypeRecord, layout: Layout) -> None:
+    async def _refuse_renamed_state(self, name: str, state_type: Any, record: TypeRecord, layout: TypeLayout) -> None:
         """Raise if no class of the states has kept its name, and a stored state has a class that is unknown here."""
         earlier = record.layouts.get(STATES, [])
         if not earlier or layout in earlier or layout.root_names & earlier[-1].root_names:
@@ -197,7 +197,7 @@ class TypeRecords:
             except CastyError:
                 return  # the calls of that actor report it
 
-    async def _refuse_renamed_class(self, name: str, new: Definition, defined: Collection[str]) -> None:
+    async def _refuse_renamed_class(self, name: str, new: ClassOutline, defined: Collection[str]) -> None:
         """Raise if a type with stored actors has left the module of this new class, and had no other methods.
 
         A weaker likeness would also match the types of another service that shares the store.
@@ -252,8 +252,8 @@ class TypeRecords:
         self,
         name: str,
         stored: TypeRecord | None,
-        definition: Definition | None,
-        layouts: Mapping[str, Layout],
+        definition: ClassOutline | None,
+        layouts: Mapping[str, TypeLayout],
         replaced: Collection[str],
     ) -> None:
         """Make ``layouts`` the last used ones. The ``replaced`` places forget their earlier layouts, which no longer fit."""

@@ -15,7 +15,7 @@ from casty_trio._actors.runtime import ActorRuntime
 from casty_trio._durable.entities.running_method import current_method
 from casty_trio._stores.runs.records import RunCommand
 from casty_trio._workflows.context import current_context
-from casty_trio._workflows.handles.requests import MAX_READ_STARTS, FirstStart, ReadStarts, RunGateway
+from casty_trio._workflows.handles.requests import MAX_READ_STARTS, ReadStarts, RunGateway, StartValues
 from casty_trio._workflows.records import RunStart, decode_record
 from casty_trio._workflows.workflow_type import WorkflowType
 from casty_trio.errors import CastyError, KeyReusedError
@@ -58,7 +58,7 @@ async def check_repetitions(
         starts = starts[len(reply.starts) :]
 
 
-def _name_other_value(job: WorkflowType, first: FirstStart, second: SecondStart) -> str:
+def _name_other_value(job: WorkflowType, first: StartValues, second: SecondStart) -> str:
     """Return the words for a value in which a start differs from the first one with its id; "" for a repetition."""
     command = second.command
     argument = decode_record(RunStart, command.body).argument

@@ -14,7 +14,7 @@ from casty_trio._durable.engine.inbox import MAX_MESSAGES
 from casty_trio._durable.engine.kept.keeper import Keeper
 from casty_trio._durable.engine.kept.row import EXPIRY, KeptRow, KeptType
 from casty_trio._durable.engine.transactions.runner import DeclaredState
-from casty_trio._durable.engine.type_records import Definition, TypeRecords
+from casty_trio._durable.engine.type_records import ClassOutline, TypeRecords
 from casty_trio._wire.serialization.stored.stray_attributes import StrayAttributes
 from casty_trio._wire.serialization.types.method_calls import cluster_name_of, methods_of
 from casty_trio._wire.serialization.types.type_inspection import subclasses
@@ -82,7 +82,7 @@ class KeptValues:
 
         # A factory may choose among several classes. The record has the first one, whose check the others wait for.
         if not any(name == other for other, _ in self._types):
-            definition = Definition(real_module(cls.__module__), sorted(methods_of(cls).public_names), is_actor=True)
+            definition = ClassOutline(real_module(cls.__module__), sorted(methods_of(cls).public_names), is_actor=True)
             names = None if is_named else self._defined_names
             self._records.add_type(name, declared._type, definition=definition, defined_names=names)
 

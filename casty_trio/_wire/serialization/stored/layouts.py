@@ -1,7 +1,7 @@
 """Describes how the values of a type are stored, and finds the changes of code after which they would be misread.
 
 A stored value cannot show such a change. A renamed field looks like a new one, and the value 2 fits an enum before and after
-a member was inserted. So the `Layout` of a release is compared with the layouts of earlier releases.
+a member was inserted. So the `TypeLayout` of a release is compared with the layouts of earlier releases.
 
 Classes are compared by their place in the value, and not by their names, because most nested classes are stored without one.
 """
@@ -23,13 +23,13 @@ _UNIONS: Final = (TypeKind.OPTIONAL, TypeKind.PLAIN_UNION, TypeKind.UNION)
 _CLASSES: Final = (TypeKind.DATA, TypeKind.ENUM)
 
 
-class Shape(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One class, container or simple type in a `Layout`. Stores keep this struct, so only add fields with defaults.
+class TypeShape(msgspec.Struct, frozen=True, omit_defaults=True):
+    """One class, container or simple type in a `TypeLayout`. Stores keep this struct, so only add fields with defaults.
 
     Attributes:
         name: the wire name of the class.
         version: 1 plus the number of upcasters, for a data class or an enum. It is 0 for other types.
-        parts: for each field or kind of item, the positions in `Layout.shapes` of the types that it allows.
+        parts: for each field or kind of item, the positions in `TypeLayout.shapes` of the types that it allows.
         has_fields: whether the keys of ``parts`` are the stored names of fields.
         removed: the ``removed_fields`` of the class.
         meanings: for an enum, the member that each stored value stands for. For a class that is stored as an array, the
@@ -44,18 +44,18 @@ class Shape(msgspec.Struct, frozen=True, omit_defaults=True):
     meanings: dict[str, str] = {}
 
 
-class Layout(msgspec.Struct, frozen=True):
+class TypeLayout(msgspec.Struct, frozen=True):
     """The types in the values of one annotation. ``roots`` has the positions of the types that a whole value may have."""
 
     roots: list[int]
-    shapes: list[Shape]
+    shapes: list[TypeShape]
 
     @property
     def root_names(self) -> set[str]:
         return {self.shapes[root].name for root in self.roots}
 
 
-def layout_of(codec: Codec, annotation: Any, *, with_fields: bool = True) -> Layout:
+def layout_of(codec: Codec, annotation: Any, *, with_fields: bool = True) -> TypeLayout:
     """Describe a registered type. Without ``with_fields``, `find_change` ignores renamed fields."""
     found: list[TypeInfo] = []
 
@@ -64,19 +64,19 @@ def layout_of(codec: Codec, annotation: Any, *, with_fields: bool = True) -> Lay
         found.extend([info for info in allowed if info not in found])
         return [found.index(info) for info in allowed]
 
-    layout = Layout(positions(annotation), [])
+    layout = TypeLayout(positions(annotation), [])
     for info in found:  # the loop appends to the list
         name = tag_of(info) or ""
         parts = {str(number): positions(part) for number, part in enumerate(info.parts)}
         if info.kind not in _CLASSES:
-            layout.shapes.append(Shape(name, parts=parts))
+            layout.shapes.append(TypeShape(name, parts=parts))
             continue
 
         cls = declaring_class(info)
-        shape = Shape(name, 1 + len(upcasters_of(cls)), parts, meanings=_meanings(codec, info))
+        shape = TypeShape(name, 1 + len(upcasters_of(cls)), parts, meanings=_meanings(codec, info))
         if info.kind is TypeKind.DATA and not shape.meanings:
             fields = {field.key: positions(field.annotation) for field in info.fields}
-            shape = Shape(name, shape.version, fields, with_fields, sorted(removed_fields_of(cls)))
+            shape = TypeShape(name, shape.version, fields, with_fields, sorted(removed_fields_of(cls)))
         layout.shapes.append(shape)
     return layout
 
@@ -102,13 +102,13 @@ def _meanings(codec: Codec, info: TypeInfo) -> dict[str, str]:
     return {}
 
 
-def find_change(earlier: Sequence[Layout], new: Layout) -> str:
+def find_change(earlier: Sequence[TypeLayout], new: TypeLayout) -> str:
     """Return how ``new`` would misread the values of ``earlier`` layouts, with the cure; "" if it reads them correctly.
 
     ``earlier`` ends with the layout that was used last. Fields are compared only with the last layout that has their class:
     a field that a rollback has removed is no reason to refuse another new field.
     """
-    places: dict[str, tuple[Shape, str, list[Shape]]] = {}
+    places: dict[str, tuple[TypeShape, str, list[TypeShape]]] = {}
     for old in reversed(earlier):
         for path, before, after, outermost in _common_places(old, new):
             places.setdefault(path, (after, outermost, []))[2].append(before)
@@ -130,7 +130,7 @@ def find_change(earlier: Sequence[Layout], new: Layout) -> str:
     return ""
 
 
-def _shifted_meaning(history: list[Shape], after: Shape) -> str:
+def _shifted_meaning(history: list[TypeShape], after: TypeShape) -> str:
     """Describe a stored value that would stand for another member or field. ``history`` starts with the last shape."""
     known = {value: name for before in reversed(history) for value, name in before.meanings.items()}
     for value, name in after.meanings.items():
@@ -141,7 +141,7 @@ def _shifted_meaning(history: list[Shape], after: Shape) -> str:
     return ""
 
 
-def _common_places(old: Layout, new: Layout) -> Iterator[tuple[str, Shape, Shape, str]]:
+def _common_places(old: TypeLayout, new: TypeLayout) -> Iterator[tuple[str, TypeShape, TypeShape, str]]:
     """Yield the path of each place that both layouts have, its two shapes, and the name of its outermost class.
 
     An outermost class with another version is left out, with all classes inside it, because its upcasters convert them.
@@ -163,7 +163,7 @@ def _common_places(old: Layout, new: Layout) -> Iterator[tuple[str, Shape, Shape
             todo += [(f"{place}.{key}", before.parts[key], after.parts[key], outermost) for key in common]
 
 
-def _pairs(old: Layout, old_types: list[int], new: Layout, new_types: list[int]) -> list[tuple[int, int]]:
+def _pairs(old: TypeLayout, old_types: list[int], new: TypeLayout, new_types: list[int]) -> list[tuple[int, int]]:
     """Match the types that one place allows in two layouts. Only the members of a union need the same name."""
     if len(old_types) == len(new_types) == 1:
         return [(old_types[0], new_types[0])]
