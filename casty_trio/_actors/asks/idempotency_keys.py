@@ -16,6 +16,7 @@ import re
 import struct
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Set
+from contextvars import ContextVar
 from datetime import UTC, datetime, time
 from decimal import MAX_EMAX, MAX_PREC, MIN_EMIN, Context, Decimal
 from enum import Enum
@@ -43,6 +44,7 @@ __all__ = [
     "AskKey",
     "KeyedMessage",
     "fingerprint",
+    "is_retried",
     "is_same_request",
     "keyed_ask_id",
     "request_fingerprint",
@@ -59,6 +61,9 @@ MAX_LEVELS: Final = 200
 """The deepest nesting of a value that has a fingerprint."""
 
 DIGEST_BYTES: Final = 16
+
+is_retried: Final[ContextVar[bool]] = ContextVar("casty_trio.is_retried", default=False)
+"""Set in code that the library repeats, but that has no context of a method or a step, such as a projection."""
 
 _EXACT: Final = Context(MAX_PREC, Emin=MIN_EMIN, Emax=MAX_EMAX)  # the context of the thread would round
 

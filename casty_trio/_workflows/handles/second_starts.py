@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
-from contextvars import Context, ContextVar
+from contextvars import Context
 from typing import Final, NamedTuple
 
-from casty_trio._actors.asks.idempotency_keys import is_same_request
+from casty_trio._actors.asks.idempotency_keys import is_retried, is_same_request
 from casty_trio._actors.runtime import ActorRuntime
 from casty_trio._durable.entities.running_method import current_method
 from casty_trio._stores.runs.records import RunCommand
@@ -25,8 +25,6 @@ SAME_TIME: Final = 60.0
 
 NEW_ID: Final = "Give new work a new id. If the first start may count, pass the same values, or catch KeyReusedError"
 
-_is_thread_retried: Final[ContextVar[bool]] = ContextVar("casty_trio.is_thread_retried", default=False)
-
 
 class SecondStart(NamedTuple):
     """A start whose id was in use. Without ``names_queue``, it has the default queue, which a deploy may have changed."""
@@ -40,7 +38,7 @@ async def check_repetitions(
 ) -> None:
     """Raise a `KeyReusedError` for the first start that differs from the run with its id. ``note`` ends its first sentence.
 
-    A method, a step or a job only logs a warning, because its retries may pass other values, such as the time (E2, F1).
+    Code that the library repeats only logs a warning, because its retries may pass other values, such as the time (E2, F1).
     """
     starts = [each for each in starts if not each.command.reuse_id]
     while starts:
@@ -79,10 +77,10 @@ def _name_other_value(job: WorkflowType, first: StartValues, second: SecondStart
 
 
 def _is_caller_retried() -> bool:
-    return current_method.get() is not None or current_context.get() is not None or _is_thread_retried.get()
+    return current_method.get() is not None or current_context.get() is not None or is_retried.get()
 
 
 def carry_retries_into(context: Context) -> Context:
-    """Let the starts in ``context`` count as those of a method, a step or a job, if this thread is one. Returns it."""
-    context.run(_is_thread_retried.set, _is_caller_retried())
+    """Let the starts in ``context`` count as those of repeated code, if this thread runs such code. Returns it."""
+    context.run(is_retried.set, _is_caller_retried())
     return context

@@ -15,7 +15,17 @@ import anyio
 import pydantic
 import pytest
 
-from casty_trio import ClusterClient, ClusteredActorSystem, Entity, Queue, SyncClient, Workflow, current_workflow, job
+from casty_trio import (
+    Behaviors,
+    ClusterClient,
+    ClusteredActorSystem,
+    Entity,
+    Queue,
+    SyncClient,
+    Workflow,
+    current_workflow,
+    job,
+)
 from casty_trio.errors import KeyReusedError
 from casty_trio.testing import TestSystem
 from tests.helpers.event_loops import long_on_asyncio
@@ -128,6 +138,26 @@ async def test_code_that_the_library_repeats_only_gets_a_warning(node: TestSyste
     await node.workflow(Flow, "1").start(-1)
     await node.workflow(Flow, "1").result()
     assert "start of note/a has had no effect" in caplog.text
+
+
+class Shop(Entity[None]):
+    async def sell(self) -> None:
+        self.ctx.emit(Letter({"sold"}))
+
+
+async def test_projection_gets_past_an_event_whose_retry_passes_other_values(node: TestSystem) -> None:
+    async def handle(event: object) -> None:
+        await node.job(note, id="a").start(next(CLOCK))
+        if errors:
+            raise errors.pop()
+        handled.set()
+
+    errors, handled = [ConnectionError()], anyio.Event()
+    node.serve(Shop)
+    node.spawn(Behaviors.projection(handle, Letter), "letters")
+    await node.entity(Shop, "1").sell()
+    with anyio.fail_after(60):
+        await handled.wait()
 
 
 @job

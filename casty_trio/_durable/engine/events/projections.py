@@ -20,6 +20,7 @@ from typing import Any, Final
 
 import anyio
 
+from casty_trio._actors.asks.idempotency_keys import is_retried
 from casty_trio._actors.behaviors.behavior import Behaviors
 from casty_trio._actors.behaviors.projection import Projection, ProjectionStatus
 from casty_trio._base.event_loop import Nursery, allow_clean_up, current_time, open_nursery
@@ -69,6 +70,7 @@ def projection_actor(
     """
 
     async def run(ctx: ActorContext[Any]) -> None:
+        is_retried.set(True)
         last = Progress()  # for a projection without a row
         while True:
             claim = StateClaim(PROJECTIONS, name, calls.next_number(), member=member())
