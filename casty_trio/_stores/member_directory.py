@@ -112,18 +112,12 @@ class StoreDirectory:
                 raise error.__cause__ from None
         return self.has_cluster
 
-    async def has_newer_secrets(self, refused: tuple[str, ...]) -> bool:
-        """Read the cluster's secrets again, and return whether they differ from those that a node has just ``refused``.
-
-        The result is False if the store cannot be read.
-        """
+    async def refresh_secrets(self, refused: tuple[str, ...]) -> None:
+        """Read the cluster's secrets again, because a node has just ``refused`` some. They stay if the read fails."""
         async with self._turn:
             if self._secrets == refused:  # otherwise, another task has just read it
-                try:
+                with suppress(DiscoveryError):  # the caller reports the refusal
                     await self._read()
-                except DiscoveryError:
-                    return False  # the caller reports the refusal
-        return self._secrets != refused
 
     async def has_heartbeats(self, uid: int, counter: int) -> bool | None:
         """Whether the node ``uid`` has a row with at least the heartbeat ``counter``. A copy of its store has a lower one.

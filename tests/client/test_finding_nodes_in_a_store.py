@@ -16,7 +16,7 @@ from psycopg.conninfo import make_conninfo
 
 from casty_trio import ActorSystem, Behaviors, ClusterClient, ClusteredActorSystem
 from casty_trio._stores.member_directory import rotate_secret
-from casty_trio.errors import ConnectError
+from casty_trio.errors import ConnectError, HandshakeError
 from casty_trio.settings import ClientSettings
 from casty_trio.stores import MemoryStore, StateStore
 from casty_trio.testing import Simulation, simulate
@@ -126,7 +126,7 @@ def test_client_waits_for_the_first_node() -> None:
     simulate(scenario, seed=1)
 
 
-def test_client_reads_the_new_secret_for_a_direct_connection() -> None:
+def test_client_reads_the_new_secret_for_a_direct_connection_and_causes_no_warning(caplog) -> None:
     async def scenario(sim: Simulation) -> None:
         store = MemoryStore()
         first, second = (ClusteredActorSystem("shop", store=store, env=sim.env(name)) for name in "ab")
@@ -140,6 +140,21 @@ def test_client_reads_the_new_secret_for_a_direct_connection() -> None:
                 for number in range(8):
                     await client.ask(client.entity_ref("account", str(number)), deposit(1))
                 assert client.statistics().direct_connections == 1
-                assert access_statistics(second).refused == {"authentication": 1}
+                assert access_statistics(second).refused == {"closed": 1}
 
     simulate(scenario, seed=1)
+    assert not caplog.records
+
+
+def test_node_warns_of_a_client_with_a_store_whose_secret_stays_wrong(caplog) -> None:
+    async def scenario(sim: Simulation) -> None:
+        store = MemoryStore()
+        async with ClusteredActorSystem("shop", store=store, secret=bytes(range(32)), env=sim.env("a")) as node:
+            await node.wait_for(1)
+            with pytest.raises(HandshakeError, match="not the stored one"):
+                async with ClusterClient(system_name="shop", store=store, env=sim.env("client")):
+                    pass
+            await until(lambda: "refused a connection" in caplog.text)
+
+    simulate(scenario, seed=1)
+    assert "authentication" in caplog.text
