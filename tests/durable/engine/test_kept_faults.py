@@ -49,6 +49,9 @@ class Meter(Actor):
     async def mistype(self, is_nested: bool) -> None:
         setattr(self.bucket.limit if is_nested else self.bucket, "tokns", 1)  # noqa: B010 - type checkers find it
 
+    async def leave(self) -> None:
+        self.ctx.passivate()
+
     @reentrant
     async def save(self) -> None:
         await self.add()
@@ -172,6 +175,20 @@ def test_outage_queues_one_copy_of_a_value() -> None:
         end_outage()
         await meter.save()
         assert await meter.add() == 13
+
+    in_an_outage(check)
+
+
+def test_node_continues_if_the_last_save_is_refused_after_its_actor_has_ended(caplog: pytest.LogCaptureFixture) -> None:
+    async def check(node: Any, end_outage: Any) -> None:
+        await node.proxy(Meter, "a").leave()
+        await trio.sleep(40)
+        assert "the wait for the save of Meter.bucket was cancelled, because the store has not replied" in caplog.text
+
+        end_outage()
+        await node._runtime.persistence.calls.store.claim([StateClaim("Meter", "a", number=1, cluster=1)])
+        await trio.sleep(5)
+        assert await node.proxy(Meter, "a").add() == 1
 
     in_an_outage(check)
 

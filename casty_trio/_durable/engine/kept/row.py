@@ -193,6 +193,8 @@ class KeptRow:
         self.loss = error
         self.when_stored = None
         self.on_stored(self.changes.lose())
+        if self.cell.ended:  # its last save has outlasted it
+            return
 
         # A deletion by an operator is no failure, so a remembered actor does not start again.
         if self._is_deleted and self.key[0]:
