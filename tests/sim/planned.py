@@ -19,17 +19,12 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from tests.helpers.doc_tables import DOCS, write_between
 from tests.helpers.fault_plans.faults import Leave, Step
 from tests.helpers.fault_plans.plan import Plan
 from tests.helpers.fault_plans.runner import run_plan
 from tests.helpers.run_results import describe_failure, keep, read, silence
 from tests.sim.clustered import clustered
 from tests.sim.turns import turns_in_odd_seeds
-
-PAGE: Final = DOCS / "reference/reliability.md"
-START: Final = "<!-- planned: written by python -m tests.sim.planned --update-docs, not by hand -->"
-END: Final = "<!-- end of planned -->"
 
 FIRST, LAST = 0, 200
 MAX_MINUTES = 30.0
@@ -143,13 +138,6 @@ class Totals:
         )
         yield "steps of jobs that entities have finished in handlers and tasks", f"{self.figures['steps of jobs']}"
 
-    def table(self) -> Iterator[str]:
-        """The totals as a Markdown table."""
-        yield "| | |"
-        yield "| --- | --- |"
-        for name, value in self.lines():
-            yield f"| {name} | {value} |"
-
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run a range of seeds. Returns 1 if one has failed."""
@@ -176,8 +164,6 @@ def _run(options: argparse.Namespace) -> int:
             if line["failure"] is not None:
                 print(f"seed {seed}: {line['failure']}", flush=True)
     print("\n".join(f"{name}: {value}" for name, value in total.lines()))
-    if options.update_docs:
-        write_between(PAGE, START, END, "\n".join(total.table()))
     bad = [f"seed {seed} failed" for seed in total.failed]
     bad += [f"no {kind} took place" for kind in total.missing] if total.seeds.total() >= len(PLANS) + 1 else []
     print("\n".join(bad), end="\n" if bad else "")
@@ -190,7 +176,6 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument("--minutes", type=float, default=MAX_MINUTES, help="maximum duration of this run")
     parser.add_argument("--results", type=Path, help="file to which lines are added; the next run continues from it")
     parser.add_argument("--failures", type=int, default=5, help="number of failures after which the run stops")
-    parser.add_argument("--update-docs", action="store_true", help=f"write the table into {PAGE.name}")
     return parser.parse_args(arguments)
 
 

@@ -19,16 +19,11 @@ from pathlib import Path
 from typing import Any
 
 from casty_trio._cli.imports import import_object
-from tests.helpers.doc_tables import DOCS, write_between
 from tests.helpers.fault_plans.plan import Swarm
 from tests.helpers.fault_plans.runner import Report, Setup, run_plan
 from tests.helpers.run_results import describe_failure, keep, read, silence
 from tests.sim.hand_offs import HAND_OFFS, kind_of
 from tests.sim.turns import turns_in_odd_seeds
-
-PAGE = DOCS / "reference/reliability.md"
-START = "<!-- simulation: written by python -m tests.sim.swarm --update-docs, not by hand -->"
-END = "<!-- end of simulation -->"
 
 DEFAULT_PROGRAM = "tests.sim.clustered:clustered_with_crashes"
 """The setup that is used without ``--program``."""
@@ -144,21 +139,6 @@ class Totals:
             if name in self.figures:
                 yield f"worst {name} after the last fault: {self.figures[name]:.1f} s"
 
-    def table(self) -> Iterator[str]:
-        """The totals as a Markdown table."""
-        yield "The last run:\n"
-        yield "| | |"
-        yield "| --- | --- |"
-        yield f"| seeds, of which failed | {self.seeds}, {len(self.failed)} |"
-        yield f"| virtual time | {self.virtual / 3600:.1f} h |"
-        yield f"| against real time, on one core | {self.virtual / self.cpu if self.cpu else 0.0:.0f} times as fast |"
-        yield f"| messages sent, asks | {self.figures.get('told', 0):.0f}, {self.figures.get('asked', 0):.0f} |"
-        yield f"| faults | {self._timed_faults()} |"
-        for step, counts in self._hand_off_crashes():
-            yield f"| crash at hand-off {step} of the | {counts} |"
-        yield f"| longest time until all nodes agree, after the last fault | {self.figures.get('convergence', 0):.1f} s |"
-        yield f"| longest time until each node has a reply from each other node | {self.figures.get('liveness', 0):.1f} s |"
-
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run a range of seeds."""
@@ -191,8 +171,6 @@ def run_slice(options: argparse.Namespace) -> int:
             if line["failure"] is not None:
                 print(f"seed {seed}: {line['failure']}", flush=True)
     print("\n".join(total.lines()))
-    if options.update_docs:
-        write_between(PAGE, START, END, "\n".join(total.table()))
     return exit_status(total, swarm, options.enough)
 
 
@@ -223,7 +201,6 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument("--swarm", default="tests.sim.swarm:SWARM", metavar="MODULE:NAME", help="generates the plans")
     parser.add_argument("--set", action="append", default=[], metavar="OPTION=VALUE", help="fixes an option that is drawn")
     parser.add_argument("--failures", type=int, default=5, help="number of failures after which the run stops")
-    parser.add_argument("--update-docs", action="store_true", help=f"write the table into {PAGE.name}")
     parser.add_argument("--enough", type=int, default=20, help="number of seeds from which each kind of fault is required")
     return parser.parse_args(arguments)
 

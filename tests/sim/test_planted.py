@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import pytest
 
 from casty_trio._cluster.membership import membership_view
-from tests.helpers.fault_plans.observer import InvariantError
 from tests.sim import planted
-from tests.sim.planted import END, PLANTED, START, Bug, Finding
+from tests.sim.planted import PLANTED, Bug
 
 
 @pytest.mark.long
@@ -34,20 +31,6 @@ def test_planted_bug_is_removed_after_the_block() -> None:
     with bug.plant():
         assert membership_view._merge_members is not before
     assert membership_view._merge_members is before
-
-
-def test_table_replaces_the_text_between_its_markers(tmp_path: Path) -> None:
-    """Writing twice gives the same page. A page without markers is not changed."""
-    page = tmp_path / "page.md"
-    page.write_text(f"# Page\n\n{START}\n\nold\n\n{END}\n\nThe end.\n")
-    lines = list(planted.table([Finding(PLANTED[0], 7, InvariantError("C5 no wrong downing", "node-1", 12.3456, "that"))]))
-    planted.write(page, lines)
-    planted.write(page, lines)
-    assert page.read_text() == f"# Page\n\n{START}\n\n{lines[0]}\n{lines[1]}\n{lines[2]}\n\n{END}\n\nThe end.\n"
-    assert lines[2] == "| no refutation | a node does not notice that others suspect it | 7 | C5 no wrong downing | 12.3 s |"
-    page.write_text("# Page\n")
-    with pytest.raises(ValueError, match="has no place"):
-        planted.write(page, lines)
 
 
 def test_command_fails_if_a_bug_is_not_found(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:

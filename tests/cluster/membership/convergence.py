@@ -1,6 +1,6 @@
 """Measures how long nodes take to agree after the last fault.
 
-    python -m tests.cluster.membership.convergence --seeds 50 --results convergence.jsonl --update-docs
+    python -m tests.cluster.membership.convergence --seeds 50 --results convergence.jsonl
 
 Only the state machines run, on a virtual clock and with default settings. They are not told about crashes, partitions and
 pauses: heartbeats detect them, the majority decides, and nodes that were declared down join again. The figures are virtual
@@ -24,14 +24,10 @@ from typing import Final, TypeAlias
 
 from tests.cluster.membership.member_model import MemberCluster
 from tests.helpers import run_results
-from tests.helpers.doc_tables import DOCS, write_between
 
 SIZES: Final = (5, 20, 50)
 LIMIT: Final = 300.0
 """A cluster that has not agreed after so many seconds is reported as a failure."""
-PAGE: Final = DOCS / "reference/reliability.md"
-START: Final = "<!-- convergence: written by python -m tests.cluster.membership.convergence --update-docs, not by hand -->"
-END: Final = "<!-- end of convergence -->"
 
 
 def crash(cluster: MemberCluster, rng: random.Random) -> float:
@@ -146,7 +142,7 @@ def measure_all(tasks: Sequence[Task], jobs: int | None, end: float, on_result: 
 
 
 def table(results: Mapping[Task, float], sizes: Sequence[int]) -> list[str]:
-    """Return the table for the page: median and worst time of each kind, with the number of seeds."""
+    """Return a table with the median and worst time of each kind, with the number of seeds."""
 
     def cell(kind: str, size: int) -> str:
         times = times_of(results, size, kind)
@@ -174,7 +170,6 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument("--jobs", type=int, help="number of parallel processes (default: one for each core)")
     parser.add_argument("--minutes", type=float, default=30.0, help="time limit of this call")
     parser.add_argument("--results", type=Path, help="file to which figures are appended; the next call continues from it")
-    parser.add_argument("--update-docs", action="store_true", help=f"write the table into {PAGE.name}")
     return parser.parse_args(arguments)
 
 
@@ -193,10 +188,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
     end = time.monotonic() + options.minutes * 60
     measure_all([task for task in tasks if task not in results], options.jobs, end, on_result)
-    lines = table(results, options.sizes)
-    print("\n".join(lines))
-    if options.update_docs:
-        write_between(PAGE, START, END, "\n".join(["Virtual seconds, with default settings.", "", *lines]))
+    print("\n".join(table(results, options.sizes)))
     return int(any(seconds >= LIMIT for seconds in results.values()))
 
 

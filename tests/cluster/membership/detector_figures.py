@@ -11,16 +11,9 @@ import random
 from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import product
-from typing import Final
 
 from tests.cluster.membership.detector_model import Cluster
-from tests.helpers.doc_tables import DOCS, write_between
 
-PAGE: Final = DOCS / "reference/reliability.md"
-START: Final = (
-    "<!-- detection: written by python -m tests.cluster.membership.detector_figures --update-docs, not by hand -->"
-)
-END: Final = "<!-- end of detection -->"
 PAUSES = (0.5, 1.0, 1.5, 2.0, 2.5, 5.0, 10.0, 30.0)
 
 
@@ -118,14 +111,9 @@ def main() -> None:
     parser.add_argument("--hours", type=float, default=100)
     parser.add_argument("--nodes", type=int, default=5)
     parser.add_argument("--seeds", type=int, default=200)
-    parser.add_argument("--update-docs", action="store_true", help=f"write the figures into {PAGE.name}")
     options = parser.parse_args()
-    lines: list[str] = []
     for line in figures(options.seeds, options.hours, options.nodes):
         print(line, flush=True)
-        lines.append(f"- {line}")
-    if options.update_docs:
-        write_between(PAGE, START, END, "\n".join(lines))
 
 
 if __name__ == "__main__":

@@ -7,13 +7,13 @@ from pathlib import Path
 import pytest
 
 from casty_trio.events import MemberStatus
-from tests.cluster.membership import convergence, detector_figures
-from tests.cluster.membership.convergence import END, FAULTS, PAGE, START, measure
+from tests.cluster.membership import convergence
+from tests.cluster.membership.convergence import FAULTS, measure
 from tests.cluster.membership.member_model import MemberCluster
 from tests.helpers.long_cases import long_after
 
 BOUND = 20.0
-"""The limit for five nodes in seconds; docs/reference/reliability.md explains it."""
+"""The limit for five nodes in seconds; docs/reference/performance.md has the measured times."""
 
 
 @pytest.mark.parametrize("seed", long_after(1, range(3)))
@@ -68,25 +68,19 @@ def test_c1_idle_cluster_keeps_its_version_for_an_hour() -> None:
     assert all(cluster.node(number).status() == MemberStatus.UP for number in cluster.numbers)
 
 
-def test_results_are_written_into_the_page(
+def test_run_continues_from_its_results_and_prints_a_table(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert START in PAGE.read_text(encoding="utf-8")
-    assert detector_figures.START in PAGE.read_text(encoding="utf-8")
-    page = tmp_path / "page.md"
-    page.write_text(f"before\n{START}\nold\n{END}\nafter\n", encoding="utf-8")
-    monkeypatch.setattr(convergence, "PAGE", page)
     monkeypatch.setattr(convergence, "FAULTS", {"a node starts again": FAULTS["a node starts again"]})
     results = tmp_path / "results.jsonl"
     results.write_text('["a node starts again", 3, 0, 1.5]\n["a node st')
     results.write_text(results.read_text() + "\n")
-    command = ["--seeds", "2", "--sizes", "3", "--jobs", "1", "--results", str(results), "--update-docs"]
+    command = ["--seeds", "2", "--sizes", "3", "--jobs", "1", "--results", str(results)]
     assert convergence.main([*command, "--minutes", "0"]) == 0
-    assert "| a node starts again | 1.5 s, 1.5 s (1) |" in page.read_text(encoding="utf-8")
+    assert "| a node starts again | 1.5 s, 1.5 s (1) |" in capsys.readouterr().out
     assert convergence.main(command) == 0
-    text = page.read_text(encoding="utf-8")
+    text = capsys.readouterr().out
     assert "| after | 3 nodes: median, worst (seeds) |" in text
     assert "1.5 s (2) |" in text
     assert "| worst of all | 1.5 s |" in text
-    assert "old" not in text
-    assert "a node starts again, 3, 1, " in capsys.readouterr().out
+    assert "a node starts again, 3, 1, " in text

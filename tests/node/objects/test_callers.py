@@ -5,6 +5,7 @@ import re
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any, TypeAlias
 
 import anyio
@@ -14,7 +15,6 @@ from casty_trio import Actor, Backoff, Entity, Topic, Workflow, current_workflow
 from casty_trio.errors import UsageError, WorkflowPausedError
 from casty_trio.testing import TestSystem
 from tests.actors.objects.desks import RESTART, read
-from tests.helpers.doc_tables import DOCS
 from tests.helpers.event_loops import long_on_asyncio
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock"), long_on_asyncio]
@@ -180,7 +180,7 @@ MISTAKES: dict[str, tuple[Use, str]] = {
 
 
 def documented(row: str, caller: Caller) -> str:
-    page = (DOCS / "reference/messaging.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[3] / "docs/reference/messaging.md").read_text(encoding="utf-8")
     [cells] = re.findall(rf"^\| {re.escape(row)} \| (.*) \|$", page, re.MULTILINE)
     return str(cells).split(" | ")[COLUMNS[caller]]
 

@@ -1,6 +1,6 @@
 """Runs chaos tests with clusters of real processes, and prints a summary.
 
-    python -m tests.cluster.membership.chaos --minutes 20 --results chaos.jsonl --update-docs
+    python -m tests.cluster.membership.chaos --minutes 20 --results chaos.jsonl
 
 Each step adds a line of JSON to the results. A run continues after the last round in this file, and its summary includes all
 lines, so a long run can be divided into several short ones.
@@ -12,7 +12,6 @@ import argparse
 import sys
 import time
 from collections.abc import Coroutine, Sequence
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -20,9 +19,8 @@ import trio
 
 from tests.cluster.membership.chaos.rounds import one_round
 from tests.cluster.membership.chaos.steps import Figures, Limits
-from tests.cluster.membership.chaos.summary import PAGE, Summary, update_page
+from tests.cluster.membership.chaos.summary import Summary
 from tests.helpers.run_results import keep, read
-from tests.tools.bench.machine import describe
 
 MINUTES = 20.0
 
@@ -73,16 +71,6 @@ class Session:
         print(f"{line['round']}: {line['kind']}: {line['failure'] or figures}", flush=True)
 
 
-def where() -> str:
-    """Return a description of the machine."""
-    machine: dict[str, Any] = describe()
-    load = f"load {machine['load'][0]:.1f} at the end"
-    return (
-        f"Python {machine['python']}, {machine['system']}, {machine['cores']} cores ({machine['processor']}), {load}, "
-        f"{datetime.now(UTC):%Y-%m-%d}; default settings"
-    )
-
-
 def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     """Parse the command line."""
     parser = argparse.ArgumentParser(
@@ -95,7 +83,6 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         "--results", type=Path, help="file to which results are appended, and from which the next run continues"
     )
     parser.add_argument("--failures", type=int, default=3, help="stop after so many failures")
-    parser.add_argument("--update-docs", action="store_true", help=f"write the table into {PAGE.name}")
     return parser.parse_args(arguments)
 
 
@@ -106,8 +93,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
     trio.run(session.run)
     summary = Summary(session.lines)
     print("\n".join([*summary.table(), *summary.sentences()]))
-    if options.update_docs:
-        update_page(PAGE, summary, where())
     problems = [f"round {line['round']}: {line['kind']} failed" for line in summary.failed]
     problems += [f"{kind} was never done" for kind in summary.missing]
     for each in problems:

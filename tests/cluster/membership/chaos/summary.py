@@ -1,20 +1,15 @@
-"""Summarises the steps of chaos tests: counts, median and worst figures, and the table for the documentation."""
+"""Summarises the steps of chaos tests: counts, median and worst figures, and a table."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from pathlib import Path
 from statistics import median
 from typing import Any, Final
 
 from tests.cluster.membership.chaos.rounds import KINDS
-from tests.helpers.doc_tables import DOCS, write_between
 
-__all__ = ["END", "PAGE", "START", "Summary", "update_page"]
+__all__ = ["Summary"]
 
-PAGE: Final = DOCS / "reference/reliability.md"
-START: Final = "<!-- processes: written by python -m tests.cluster.membership.chaos --update-docs, not by hand -->"
-END: Final = "<!-- end of processes -->"
 
 AGREEMENT_FIGURES: Final = ("agreed", "removed")
 """Figures for the time until the remaining nodes agreed."""
@@ -89,9 +84,3 @@ def median_and_worst(figures: Sequence[float]) -> str:
         ('2.00 s, 9.00 s', '-')
     """
     return f"{median(figures):.2f} s, {max(figures):.2f} s" if figures else "-"
-
-
-def update_page(page: Path, summary: Summary, machine: str) -> None:
-    """Write the summary into the page."""
-    sentences = [f"- {sentence}" for sentence in summary.sentences()]
-    write_between(page, START, END, "\n".join([f"{machine}.", "", *sentences, "", *summary.table()]))

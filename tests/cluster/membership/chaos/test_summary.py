@@ -1,4 +1,4 @@
-"""Results of chaos tests: counting, resuming and writing them into the documentation, without starting processes."""
+"""Results of chaos tests: counting and resuming, without starting processes."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from tests.cluster.membership.chaos import __main__ as session
 from tests.cluster.membership.chaos.rounds import KINDS
 from tests.cluster.membership.chaos.steps import PATTERNS
-from tests.cluster.membership.chaos.summary import END, PAGE, START, Summary, update_page
+from tests.cluster.membership.chaos.summary import Summary
 from tests.helpers.run_results import keep, read
 
 
@@ -58,31 +58,14 @@ def test_results_are_stored_and_incomplete_lines_are_skipped(tmp_path: Path) -> 
     keep(None, LINES[0])
 
 
-def test_summary_is_written_into_the_page(tmp_path: Path) -> None:
-    assert START in PAGE.read_text(encoding="utf-8")
-    page = tmp_path / "page.md"
-    page.write_text(f"before\n{START}\nold\n{END}\nafter\n", encoding="utf-8")
-    for _ in range(2):
-        update_page(page, Summary(LINES), session.where())
-        text = page.read_text(encoding="utf-8")
-        assert text.startswith(f"before\n{START}\n")
-        assert text.endswith(f"{END}\nafter\n")
-        assert "old" not in text
-    page.write_text("nothing", encoding="utf-8")
-    with pytest.raises(ValueError, match="does not have the lines"):
-        update_page(page, Summary(LINES), "here")
-
-
 def test_run_of_zero_minutes_prints_the_summary_and_reports_failures(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     results = tmp_path / "results.jsonl"
     for each in LINES:
         keep(results, each)
-    monkeypatch.setattr(session, "PAGE", tmp_path / "page.md")
-    (tmp_path / "page.md").write_text(f"{START}\n{END}", encoding="utf-8")
-    assert session.main(["--minutes", "0", "--results", str(results), "--update-docs"]) == 0
-    assert "| kill | 2 |" in (tmp_path / "page.md").read_text(encoding="utf-8")
+    assert session.main(["--minutes", "0", "--results", str(results)]) == 0
+    assert "| kill | 2 |" in capsys.readouterr().out
     keep(results, line(3, "kill", "ChaosError: too late"))
     assert session.main(["--minutes", "0", "--results", str(results)]) == 1
     assert "round 3: kill failed" in capsys.readouterr().out

@@ -1,6 +1,6 @@
 """Restart and kill nodes that host entities while another node asks them, and print the results.
 
-    python -m tests.cluster.sharding.processes --rounds 3 --results entities.jsonl --update-docs
+    python -m tests.cluster.sharding.processes --rounds 3 --results entities.jsonl
 
 Five nodes host 10 000 entities with default settings. A round consists of a rolling restart of all nodes, a crash of a
 node that is not the coordinator, and a crash of the coordinator. Each step adds a line of JSON to the results. The next
@@ -19,12 +19,11 @@ from typing import Any
 
 import trio
 
-from tests.cluster.membership.chaos.__main__ import where
 from tests.cluster.membership.chaos.processes import Processes, processes
 from tests.cluster.sharding.processes.asking_node import AskingNode, start_asking_node
 from tests.cluster.sharding.processes.child import MODULE
 from tests.cluster.sharding.processes.steps import Figures, Limits, form, kill, restart
-from tests.cluster.sharding.processes.summary import KINDS, PAGE, Summary, update_page
+from tests.cluster.sharding.processes.summary import KINDS, Summary
 from tests.helpers.run_results import keep, read
 
 RELIABLE = Limits()
@@ -70,7 +69,6 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     )
     parser.add_argument("--rounds", type=int, default=1, help="number of further rounds; 0 only prints the summary")
     parser.add_argument("--results", type=Path, help="file to which results are appended; the next run continues there")
-    parser.add_argument("--update-docs", action="store_true", help=f"write the table into {PAGE.name}")
     return parser.parse_args(arguments)
 
 
@@ -81,8 +79,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
     trio.run(session.run, options.rounds)
     summary = Summary(session.lines)
     print("\n".join([*summary.table(), *summary.sentences()]))
-    if options.update_docs:
-        update_page(PAGE, summary, where())
     problems = [f"round {line['round']}: {line['kind']} failed" for line in summary.failed]
     problems += [f"{kind} was never done" for kind in summary.missing]
     for each in problems:

@@ -1,18 +1,12 @@
-"""The summary of many steps, and its table in the documentation."""
+"""The summary of many steps, as sentences and as a table."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from pathlib import Path
 from typing import Any, Final
 
-from tests.helpers.doc_tables import DOCS, write_between
+__all__ = ["KINDS", "RESTART", "Summary"]
 
-__all__ = ["END", "KINDS", "PAGE", "RESTART", "START", "Summary", "update_page"]
-
-PAGE: Final = DOCS / "reference/reliability.md"
-START: Final = "<!-- entities: written by python -m tests.cluster.sharding.processes --update-docs, not by hand -->"
-END: Final = "<!-- end of entities -->"
 RESTART: Final = "rolling restart"
 KINDS: Final = (RESTART, "kill an owner", "kill the oldest")
 
@@ -64,9 +58,3 @@ class Summary:
             worst = [f"{max(figures[key] for figures in found):.2f} s" for key in ("p50", "p99", "max", "spared")]
             hit = sum(int(figures["hit"]) for figures in found)
             yield f"| {kind} | {len(found)} | {hit} | {' | '.join(worst)} |"
-
-
-def update_page(page: Path, summary: Summary, where: str) -> None:
-    """Write the summary into the page."""
-    sentences = [f"- {sentence}" for sentence in summary.sentences()]
-    write_between(page, START, END, "\n".join([f"{where}.", "", *sentences, "", *summary.table()]))

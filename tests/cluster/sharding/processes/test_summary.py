@@ -1,4 +1,4 @@
-"""Summary of restarts and crashes, and its table in the documentation. No process is started."""
+"""Summary of restarts and crashes. No process is started."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 
 from tests.cluster.sharding.processes import __main__ as session
 from tests.cluster.sharding.processes.asking_node import percentile
-from tests.cluster.sharding.processes.summary import END, KINDS, PAGE, RESTART, START, Summary
+from tests.cluster.sharding.processes.summary import KINDS, RESTART, Summary
 from tests.helpers.run_results import keep
 
 
@@ -46,18 +46,13 @@ def test_percentile_is_one_of_the_figures() -> None:
     assert percentile([7.0], 0.0) == 7.0
 
 
-def test_zero_rounds_only_print_the_summary(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_zero_rounds_only_print_the_summary(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """The exit code is 1 if the results contain a failed step."""
-    assert START in PAGE.read_text(encoding="utf-8")
-    results, page = tmp_path / "results.jsonl", tmp_path / "page.md"
-    page.write_text(f"{START}\nold\n{END}", encoding="utf-8")
-    monkeypatch.setattr(session, "PAGE", page)
+    results = tmp_path / "results.jsonl"
     for each in LINES:
         keep(results, each)
-    assert session.main(["--rounds", "0", "--results", str(results), "--update-docs"]) == 0
-    assert "| kill the oldest | 2 |" in page.read_text(encoding="utf-8")
+    assert session.main(["--rounds", "0", "--results", str(results)]) == 0
+    assert "| kill the oldest | 2 |" in capsys.readouterr().out
     keep(results, line(3, RESTART, {}, "ChaosError: asks failed"))
     assert session.main(["--rounds", "0", "--results", str(results)]) == 1
     assert "round 3: rolling restart failed" in capsys.readouterr().out
