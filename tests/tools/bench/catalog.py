@@ -70,6 +70,7 @@ QUEUES = {name: f"queues {name.lower()} tuned" for name in (OURS, "Celery", "Pro
 PLAIN_JOBS = {name: f"queues {name.lower()} default" for name in (OURS, "Celery", "Procrastinate")}
 UNEVEN = {name: f"queues {name.lower()} uneven" for name in (OURS, "Celery")}
 SPAWNING = {OURS: "local actors plain"}
+KINDS = {OURS: "method_kinds"}
 MONITORED = {OURS: "monitored_calls"}
 ACTOR_LOADS = {"Idle node": "idle", "One busy actor": "actor", "20 busy actors": "actors"}
 JOB_LOADS = {"In a thread": "thread", "... with a short switch interval": "switching", "With `process=True`": "process"}
@@ -156,6 +157,14 @@ TABLES: Mapping[str, Sequence[Row]] = {
     "Milliseconds with SQLite": under_loads("sqlite", ACTOR_LOADS, STORED_OPERATIONS | PLAIN_OPERATIONS),
     "Milliseconds with PostgreSQL": under_loads("postgres", ACTOR_LOADS, STORED_OPERATIONS | PLAIN_OPERATIONS),
     "Milliseconds beside a job that computes": under_loads("sqlite", JOB_LOADS, STORED_OPERATIONS),
+    "Method calls per second, by kind": (
+        Row("Sharded actors, 64 callers", "sharded_ask_64_per_s", KINDS),
+        Row("... one caller", "sharded_ask_per_s", KINDS),
+        Row("With a `kept` value, 64 callers", "kept_ask_64_per_s", KINDS),
+        Row("... one caller", "kept_ask_per_s", KINDS),
+        Row("A service by its key, 64 callers", "key_ask_64_per_s", KINDS),
+        Row("... one caller", "key_ask_per_s", KINDS),
+    ),
     "Calls per second, by kind": (
         Row("A method without `await`", "call_64_per_s", {OURS: CALLS[OURS]}),
         Row("A method with `await`", "await_call_64_per_s", {OURS: CALLS[OURS]}),
@@ -214,6 +223,7 @@ GROUPS: Sequence[Sequence[str]] = (
     [f"mixed_load sqlite {load}" for load in JOB_LOADS.values()],
     ("reentrant_calls",),
     ("local actors plain",),
+    ("method_kinds",),
     ("monitored_calls",),
 )
 """The order of the programs in a round. The programs of a row follow one another, so that a slow minute affects them alike.
