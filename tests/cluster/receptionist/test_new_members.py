@@ -61,3 +61,19 @@ def test_lookup_waits_only_once_for_seeds_that_are_away() -> None:
             assert trio.current_time() - started == pytest.approx(10)
 
     run(scenario)
+
+
+def test_cancelled_lookups_share_the_wait_for_seeds_that_are_away(caplog: pytest.LogCaptureFixture) -> None:
+    async def scenario(sim: Simulation) -> None:
+        async with ClusteredActorSystem(
+            NAME, "n2", PORT, env=sim.env("n2"), seed_nodes=[("n1", PORT)], insecure=True
+        ) as node:
+            for _ in range(3):
+                with trio.move_on_after(3):
+                    await node.lookup(PAYMENTS)
+            with trio.fail_after(3):
+                await node.lookup(PAYMENTS)
+
+    run(scenario)
+    [warning] = [each.getMessage() for each in caplog.records if "lookup finds only" in each.getMessage()]
+    assert f"missing: n1:{PORT}" in warning
