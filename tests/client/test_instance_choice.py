@@ -126,6 +126,39 @@ def test_slow_instance_gets_a_smaller_share() -> None:
     assert Counter(name for name, _ in sent)["slow"] < 15
 
 
+def test_caller_with_few_asks_avoids_an_instance_that_has_replied_slowly() -> None:
+    async def scenario(sim: Simulation) -> None:
+        async with ActorSystem(env=sim.env("a")) as system:
+            offer(system, "fast", [], 0.02)
+            offer(system, "slow", [], 0.2)
+            for _ in range(2):
+                assert [await system.proxy(Mailer, MAILER).send() for _ in range(50)].count("slow") == 1
+                await anyio.sleep(5)
+
+    simulate(scenario, seed=1)
+
+
+@pytest.mark.parametrize("is_told", [False, True])
+def test_slow_reply_does_not_keep_a_burst_from_its_instance(is_told: bool) -> None:
+    async def scenario(sim: Simulation) -> None:
+        async with ActorSystem(env=sim.env("a")) as system, anyio.create_task_group() as tasks:
+            mailer = system.proxy(Mailer, MAILER)
+            offer(system, "slow", sent, 0.2)
+            await mailer.send()
+            offer(system, "new", sent, 0.2)
+            await anyio.sleep(0.1)
+            for _ in range(30):
+                if is_told:
+                    system.tell(mailer.send)
+                else:
+                    tasks.start_soon(mailer.send)
+            await anyio.sleep(10)
+
+    sent: list[tuple[str, int]] = []
+    simulate(scenario, seed=1)
+    assert Counter(name for name, _ in sent)["slow"] >= 10
+
+
 @pytest.mark.anyio
 async def test_instance_does_not_ask_itself() -> None:
     async with ActorSystem() as system:

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Callable, Collection
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, cast
 
 from casty_trio._actors.local_refs import LocalRef
 from casty_trio._actors.refs import AskableRef
@@ -23,7 +24,15 @@ TOLERATED_ASKS: Final = 2
 FAILURE_PENALTY: Final = 1.0
 """Seconds for which a failed ask still counts as open. Otherwise, an instance that fails fast would look idle."""
 
+SLOW_REPLY: Final = 0.1
+"""Seconds from which a reply counts as slow. Below that, a local instance must not win against those of other nodes."""
+
+SLOW_MEMORY: Final = 5.0
+"""Seconds after which a slow reply is forgotten, so that its instance gets another chance."""
+
 Instance: TypeAlias = AskableRef[Any]
+
+MessageKind: TypeAlias = Literal["ask", "stream", "tell"]
 
 Drawbacks: TypeAlias = tuple[bool, ...]
 """For each reason to prefer another instance, whether it applies. The strongest is first, so the smaller tuple is better."""
@@ -36,9 +45,10 @@ class InstanceChoice:
         self._runtime = runtime
         self._services = services
         self._open_asks: Counter[ActorRef[Any]] = Counter()
+        self._reply_times: dict[Instance, float] = {}  # of the last ask, for instances that were slow recently
 
     def _drawbacks(self, key: ServiceKey[Any], is_ask: bool, instance: Instance) -> Drawbacks:
-        """The reasons to prefer another instance. Only among equal ones does `choose` compare how busy they are."""
+        """The reasons to prefer another instance. Only among equal ones does `choose` compare load and speed."""
         remote = self._services.remote
         starting = self._services.starting(key.name)
         return (
@@ -52,20 +62,31 @@ class InstanceChoice:
             bool(starting) and instance in starting,
         )
 
-    def choose(self, key: ServiceKey[Any], skipped: Collection[Instance] = (), *, is_ask: bool) -> Instance | None:
+    def choose(self, key: ServiceKey[Any], kind: MessageKind, skipped: Collection[Instance] = ()) -> Instance | None:
         """Choose the instance for a new message; None if no instance is listed besides those in ``skipped``."""
         self._runtime.check_thread()
-        drawbacks = partial(self._drawbacks, key, is_ask)
+        drawbacks = partial(self._drawbacks, key, kind != "tell")
         first = self._draw(key, drawbacks, skipped.__contains__)
-        open_asks = self._open_asks
-        if first is None or not open_asks or open_asks[first] <= TOLERATED_ASKS:
+        if first is None or not (self._open_asks or self._reply_times):
             return first
 
-        # 5. A second random instance is much less busy. Small differences do not count, so equal instances get equal shares.
+        # Tells and streams are not counted, so nothing would limit how many of them go to the faster instance.
+        reply_time = self._reply_times.get(first, 0.0) if kind == "ask" else 0.0
+        open_asks = self._open_asks
+        if open_asks[first] <= TOLERATED_ASKS and not reply_time:
+            return first
+
         second = self._draw(key, drawbacks, lambda each: each == first or each in skipped)
         if second is None or drawbacks(second) > drawbacks(first):
             return first
-        return second if open_asks[first] > 2 * open_asks[second] + TOLERATED_ASKS else first
+
+        # 5. A second random instance is much less busy. Small differences do not count, so equal instances get equal shares.
+        if open_asks[first] > 2 * open_asks[second] + TOLERATED_ASKS:
+            return second
+
+        # 6. It has replied much faster, and is hardly busier. Each of many callers has too few open asks for reason 5.
+        is_faster = reply_time > 2 * self._reply_times.get(second, 0.0)
+        return second if is_faster and open_asks[second] <= open_asks[first] + TOLERATED_ASKS else first
 
     def choose_substitute(self, name: str, stopped: ActorRef[Any] | None = None) -> Instance | None:
         """Choose the instance for a message that the instance ``stopped`` has not started; None if none could handle it.
@@ -111,7 +132,7 @@ class InstanceChoice:
         smallest = min(rank for _, rank in ranked)
         return choice([each for each, rank in ranked if rank == smallest])
 
-    # --- How busy an instance is --------------------------------------------------------------------------------------
+    # --- How busy and how fast an instance is -------------------------------------------------------------------------
 
     def on_asked(self, instance: Instance) -> None:
         self._open_asks[instance] += 1
@@ -121,8 +142,20 @@ class InstanceChoice:
         if not self._open_asks[instance]:
             del self._open_asks[instance]
 
+    def on_replied(self, instance: Instance, seconds: float) -> None:
+        is_slow = seconds >= SLOW_REPLY
+        if instance in self._reply_times:
+            self._reply_times[instance] = seconds if is_slow else 0.0
+        elif is_slow:
+            self._reply_times[instance] = seconds
+            self._runtime.call_later(SLOW_MEMORY, partial(self._forget_reply, instance))
+
+    def _forget_reply(self, instance: Instance) -> None:
+        del self._reply_times[instance]
+
     def on_ask_failed(self, instance: Instance) -> None:
-        """Count one more open ask for `FAILURE_PENALTY` seconds."""
+        """Count one more open ask for `FAILURE_PENALTY` seconds, and the failure as slower than any reply."""
+        self.on_replied(instance, math.inf)
         self.on_asked(instance)
         self._runtime.call_later(FAILURE_PENALTY, partial(self.on_ask_ended, instance))
 
