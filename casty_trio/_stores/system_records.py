@@ -24,7 +24,10 @@ DELETED_EVENTS: Final = ("event retention", "deleted")
 SERVED_TYPES: Final = "served type"
 """The kind of the rows that describe the stored classes of each type. The id of a row is the name of the type."""
 
-KINDS: Final = (PROJECTIONS, DELETED_EVENTS[0], SERVED_TYPES)
+DASHBOARD: Final = "dashboard record"
+"""The kind of the rows with the latest logouts and forms of the dashboard."""
+
+KINDS: Final = (PROJECTIONS, DELETED_EVENTS[0], SERVED_TYPES, DASHBOARD)
 
 MAX_CLAIMS: Final = 10
 """The maximum number of attempts of `update_record`, when other nodes keep claiming the same row."""

@@ -1,4 +1,4 @@
-"""The entities and the workflow of a busy shop. Each node serves all of them."""
+"""The entities, the workflow and the jobs of a busy shop. Each node serves all of them."""
 
 import random
 from dataclasses import dataclass, field
@@ -6,7 +6,7 @@ from datetime import timedelta
 
 import anyio
 
-from casty_trio import ApplicationError, Entity, Workflow, step
+from casty_trio import ApplicationError, Entity, Every, Queue, Workflow, job, step
 
 PRICES = {"tea": 4, "coffee": 7, "honey": 6, "bread": 3, "cheese": 9, "apples": 2, "olives": 5, "pasta": 2}
 
@@ -43,6 +43,10 @@ class Cart(Entity[Contents], num_shards=30):
         self.state.items = []
         self.ctx.unschedule("expiry")
 
+    async def order_again(self, product: str) -> None:
+        # Nobody waits for a tell. So if the product is sold out, the dashboard offers to retry or discard the message.
+        self.ctx.tell(self.ctx.entity(Stock, product).reserve)
+
     async def clear(self) -> None:
         self.state.items = []
 
@@ -62,7 +66,7 @@ class Restocked:
 
 class Stock(Entity[Shelf], num_shards=12):
     async def reserve(self) -> None:
-        if self.state.available == 0:
+        if self.state.available == 0 or self.ctx.id not in PRICES:
             raise SoldOut(self.ctx.id)
         self.state.available -= 1
         if self.state.available == 5:
@@ -151,3 +155,13 @@ class Refund(Workflow[Complaint, str], retention=timedelta(minutes=10)):
         price = PRICES[complaint.product]  # a bug: an unknown product pauses the workflow
         _, receipt = await self.ctx.gather(self.ctx.entity(Stock, complaint.product).restock(1), self.pay_back(price))
         return receipt
+
+
+@job(queue=Queue(name="mail", limit=2), retention=timedelta(minutes=10))
+async def send_receipt(customer: str) -> None:
+    await anyio.sleep(random.uniform(0.5, 2))  # the request to a mail server
+
+
+@job(schedule=Every(minutes=1), retention=timedelta(minutes=10))
+async def count_sales() -> None:
+    await anyio.sleep(random.uniform(1, 3))  # the query of a report

@@ -26,9 +26,10 @@ from casty_trio.errors import AskError
 ROOT = Path(__file__).parents[2]
 sys.path.insert(0, str(ROOT))  # the nodes and the client import the entities by the same name
 
-from examples.dashboard.entities import PRICES, Cart, Complaint, Refund, Returned, Supplier  # noqa: E402
+from examples.dashboard.entities import PRICES, Cart, Complaint, Refund, Returned, Supplier, send_receipt  # noqa: E402
 
-PROGRAM = [f"examples.dashboard.entities:{name}" for name in ("Cart", "Order", "Refund", "Stock", "Supplier")]
+SERVED = ["Cart", "Order", "Refund", "Stock", "Supplier", "count_sales", "send_receipt"]
+PROGRAM = [f"examples.dashboard.entities:{name}" for name in SERVED]
 TOKEN = os.environ.setdefault("CASTY_HTTP_TOKEN", secrets.token_hex(16))  # the nodes inherit the variable
 NAMES = ["ann", "bob", "carla", "dev", "emil", "fatima", "goran", "hana", "ivo", "jun"]
 
@@ -47,6 +48,12 @@ async def shop(client: ClusterClient) -> None:
 
 async def buy_supplies(client: ClusterClient) -> None:
     await client.entity(Supplier, random.choice(["dairy", "farm", "mill"])).quote(random.uniform(0.05, 0.5))
+
+
+async def mail(client: ClusterClient) -> None:
+    """A job for the queue ``mail``. Pause the queue on the dashboard to see it grow."""
+    await client.job(send_receipt).start(random.choice(NAMES))
+    await anyio.sleep(0.5)
 
 
 async def complain(client: ClusterClient, product: str = "") -> None:
@@ -69,7 +76,7 @@ async def stuck(client: ClusterClient) -> None:
 
 
 async def failing(client: ClusterClient) -> None:
-    """A method of Cart/mallory raises an exception at each call."""
+    """A method of Cart/mallory raises an exception at each call. The caller gets the error, so nothing is left to retry."""
     await client.entity(Cart, "mallory").redeem("FREE")
 
 
@@ -132,8 +139,9 @@ async def main(store: Path, options: argparse.Namespace) -> str | None:
         if (failure := await wait_until_ready(nodes)) is not None:
             return failure
         async with ClusterClient(system_name="shop", store=str(store)) as client, anyio.create_task_group() as tasks:
+            await client.entity(Cart, "ann").order_again("truffles")  # its tell is set aside
             incidents = [INCIDENTS[name] for name in options.incident]
-            for activity in [shop] * options.customers + [buy_supplies, complain] + incidents:
+            for activity in [shop] * options.customers + [buy_supplies, complain, mail] + incidents:
                 tasks.start_soon(repeat, activity, client)
             print(f"Dashboard:    http://127.0.0.1:{options.ports[0]}/?token={TOKEN}")
             print(f"Command line: python -m casty_trio top --system shop --store {store}")

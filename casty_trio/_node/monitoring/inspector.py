@@ -370,12 +370,25 @@ class Inspector:
         await self._send(requests.Drain(node))
 
     async def down(self, node: str) -> None:
-        """Declare the member whose node id is ``node`` down, as `ClusteredActorSystem.down` does. It may be unreachable."""
+        """Declare the member whose node id is ``node`` down, as `ClusteredActorSystem.down` does. It may be unreachable.
+
+        Downing the last member is refused.
+        """
         check_text("node", node)
         await self._send(requests.Down(node))
 
     async def _ask(self, request: Request, result: type[T]) -> T:
         return requests.unpack(await self._send(request), result)
+
+
+async def check_session(inspector: Inspector, key: str, *, ends: bool = False) -> bool:
+    """Return whether a session of the dashboard has ended. With ``ends``, end it for the whole cluster first."""
+    return await inspector._ask(requests.CheckSession(key, ends), bool)  # pyright: ignore[reportPrivateUsage] # no part of the API
+
+
+async def record_form(inspector: Inspector, key: str, state: requests.FormState, *, needs_store: bool) -> str:
+    """Set the state of a form of the dashboard for the whole cluster, and return the previous one."""
+    return await inspector._ask(requests.RecordForm(key, state, needs_store), str)  # pyright: ignore[reportPrivateUsage] # as above
 
 
 def _order(force: bool, accept_stored: bool = False) -> Order:

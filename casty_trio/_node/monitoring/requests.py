@@ -33,6 +33,10 @@ ACTION_TIMEOUT: Final = 10.0
 
 Limit: TypeAlias = Annotated[int, Meta(ge=1, le=MAX_ROWS)]
 Position: TypeAlias = Annotated[int, Meta(ge=0, le=2**63 - 1)]
+RandomKey: TypeAlias = Annotated[str, Meta(max_length=64)]
+
+FormState: TypeAlias = Literal["new", "started", "done", "in doubt"]
+"""The progress of the action of a form. A form that was refused has changed nothing, and is ``new`` again."""
 
 
 class _Request(msgspec.Struct, frozen=True, tag=True, tag_field="request"):
@@ -120,6 +124,24 @@ class GetSchedules(_Request, frozen=True):
     limit: Limit
 
 
+class CheckSession(_Request, frozen=True):
+    """Asks whether a session of the dashboard has ended. With ``ends``, it ends the session first."""
+
+    key: RandomKey
+    ends: bool = False
+
+
+class RecordForm(_Request, frozen=True):
+    """Sets the state of a form of the dashboard. The reply is the previous state.
+
+    Without ``needs_store``, the node uses its memory while the store is unavailable.
+    """
+
+    key: RandomKey
+    state: FormState
+    needs_store: bool
+
+
 class ControlQueue(_Request, frozen=True):
     """Asks to pause or resume the queue ``name``, or to set or reset its limits.
 
@@ -198,6 +220,8 @@ Query: TypeAlias = (
     | EncodeStart
     | GetQueues
     | GetSchedules
+    | CheckSession
+    | RecordForm
 )
 SingleAction: TypeAlias = ControlWorkflow | DeleteQueue | Resolve | Drain | Down
 JobAction: TypeAlias = ControlQueue | ControlSchedule | TriggerSchedule

@@ -17,11 +17,13 @@ from msgspec.structs import replace
 
 from casty_trio._actors.service_nursery import ServiceNursery
 from casty_trio._base.connection_strings import safe_repr
+from casty_trio._base.env import Env
 from casty_trio._base.event_loop import current_time
 from casty_trio._base.failure_guards import catch_failures
 from casty_trio._base.failures import describe_error, shortened
 from casty_trio._durable.entities.gateway import EntityGateway
 from casty_trio._durable.shared_data import storage
+from casty_trio._node.monitoring.dashboard_records import read_entry, write_entry
 from casty_trio._node.monitoring.inspector_results import (
     EntityDetail,
     EventDetail,
@@ -32,7 +34,7 @@ from casty_trio._node.monitoring.inspector_results import (
     StoredType,
     Workflows,
 )
-from casty_trio._node.monitoring.requests import GetFailedMessages, GetSchedules, GetWorkflows
+from casty_trio._node.monitoring.requests import FormState, GetFailedMessages, GetSchedules, GetWorkflows
 from casty_trio._node.monitoring.stored_jobs import JobCounts, StoredJobs
 from casty_trio._node.monitoring.stored_values import MAX_STATE_LENGTH, bounded_value, message_detail
 from casty_trio._node.monitoring.stored_workflows import StoredWorkflows
@@ -44,6 +46,9 @@ T = TypeVar("T")
 
 READ_TIMEOUT: Final = 0.7
 CHANGE_TIMEOUT: Final = 5.0
+
+RECORD_TIMEOUT: Final = 2.0
+"""Seconds for storing a form or a logout of the dashboard. A client waits a little longer for the reply."""
 
 COUNTING_TIME: Final = 5.0
 """The time limit for counting the stored messages, in seconds. Counting the states has a separate limit of this length."""
@@ -184,6 +189,14 @@ class StoreView:
         """
         if not await self._within(CHANGE_TIMEOUT, partial(self._store.resolve, number, retry=retry)):
             raise RequestRefusedError(f"the store has no message {number} that has failed or is set aside")
+
+    async def read_entry(self, row: str, key: str) -> FormState:
+        """Read the state of a logout or a form. A failure raises `StoreUnavailableError`."""
+        return await self._within(READ_TIMEOUT, partial(read_entry, self._store, row, key))
+
+    async def write_entry(self, env: Env, row: str, key: str, state: FormState) -> FormState:
+        """Set the state of a logout or a form, and return the previous one. A failure raises `StoreUnavailableError`."""
+        return await self._within(RECORD_TIMEOUT, partial(write_entry, self._store, env, row, key, state))
 
     async def _within(self, timeout: float, call: Callable[[], Awaitable[T]]) -> T:
         """Return the result of a call to the store. Raises a `StoreUnavailableError` if it fails or exceeds the timeout."""

@@ -74,6 +74,7 @@ def admin_app(
     routes = probe_routes(admin, is_ready)
     if login is not None:
         routes.append(Route("/login", login.log_in, methods=["POST"]))
+        routes.append(Route("/logout", login.log_out, methods=["POST"]))
         if isinstance(system, Observed) and tokens.of_cluster(system):
             tokens.invite(system, "<its address>/", log.warning, sys.stderr)  # only a request reveals the address
     guard = Middleware(Guard, login=login, actions=actions)

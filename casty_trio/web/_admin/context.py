@@ -17,6 +17,15 @@ Observed: TypeAlias = ClusteredActorSystem | ClusterClient
 
 NO_SYSTEM = 'there is no system yet: let the lifespan of the app yield {"system": system}, or pass it to admin_app'
 
+HAS_SESSION = "casty_trio.has_session"
+"""The key that the ASGI scope has if the request has passed by its cookie."""
+
+UNCHECKED_SESSION = "casty_trio.unchecked_session"
+"""The key in the ASGI scope for the error that has prevented the check for a logout.
+
+Such a request gets no system, and so no data. It passes the guard, so that a page can show the error and keep trying.
+"""
+
 
 @dataclass(frozen=True)
 class Admin:
@@ -39,6 +48,8 @@ class Admin:
 
     def system(self, request: HTTPConnection) -> Observed:
         """The node or client. While the program has none, the request ends with status 503."""
+        if UNCHECKED_SESSION in request.scope:
+            raise request.scope[UNCHECKED_SESSION]
         system = self.find_system(request)
         if system is None:
             raise HTTPException(503, NO_SYSTEM)

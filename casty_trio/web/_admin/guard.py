@@ -5,7 +5,7 @@ The address of the sender does not count, because proxies and sidecars connect f
 | The request | Status |
 | --- | --- |
 | comes from a page of another site | 403 |
-| lacks the token, unless the app is only ``protected`` | 401; a browser gets the login page |
+| lacks the token or a session, unless the app is only ``protected`` | 401; a browser gets the login page |
 | has the token in its link | 303 to the same page, with a cookie |
 | has a method other than GET and HEAD, if actions are off | 403 |
 """
@@ -40,7 +40,7 @@ class Guard:
         is_reading = scope.get("method") in READING
         if is_from_other_site(request):
             raise HTTPException(403, OTHER_SITE)
-        if self._login is not None and (response := self._login.intercept(request)) is not None:
+        if self._login is not None and (response := await self._login.intercept(request)) is not None:
             await response(scope, receive, send)
             return
         if not is_reading and not self._actions:

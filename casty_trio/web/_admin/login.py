@@ -1,7 +1,7 @@
 """Checks the token of the admin app. A browser exchanges it for a cookie, by a link or at the login page.
 
-The cookie contains its expiry, signed with the token. So every node with the same token accepts it, no node keeps
-sessions, and a new token ends all of them.
+The cookie contains its expiry and a random number, signed with the token. So every node with the same token accepts it, and
+a new token ends all sessions. Only a logout is recorded; see `dashboard_records`.
 
 A proxy may serve the app below a prefix that no request reveals. So the form and the redirects use relative addresses.
 """
@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import hmac
 from base64 import b64encode
+from collections.abc import Iterator
 from contextlib import aclosing
 from hashlib import sha256
 from html import escape
@@ -22,7 +23,10 @@ from starlette.responses import HTMLResponse, PlainTextResponse, RedirectRespons
 
 from casty_trio._base.env import RealEnv
 from casty_trio._base.refs.address import format_address
-from casty_trio.web._admin.context import Admin, base_path
+from casty_trio._node.monitoring.dashboard_records import Entries, remember
+from casty_trio._node.monitoring.inspector import check_session
+from casty_trio.errors import CastyError
+from casty_trio.web._admin.context import HAS_SESSION, UNCHECKED_SESSION, Admin, base_path
 from casty_trio.web._admin.cross_site_requests import READING, is_from_other_site
 from casty_trio.web._admin.security_headers import BASE_POLICY
 from casty_trio.web._admin.tokens import Tokens
@@ -39,6 +43,11 @@ WRONG_TOKEN: Final = "the token is missing or wrong: send the header 'Authorizat
 GIVEN_HINT: Final = "The nodes got this token at their start."
 
 GENERATED_HINT: Final = "The terminal or the log of this server shows how to get a link with the token."
+
+LOGOUT_IN_DOUBT: Final = (
+    "This browser is logged out, but the logout could not be stored: {}. A copy of its cookie may still work on other "
+    "servers, or after a restart. A new token ends all sessions."
+)
 
 OTHER_SITE: Final = (
     "the request comes from a page of another site: open the dashboard itself. If you did, let your proxy pass on "
@@ -91,8 +100,9 @@ class Login:
         self._tokens = tokens
         self._hint = GENERATED_HINT if tokens.are_generated else GIVEN_HINT
         self._env = RealEnv()
+        self._logouts: Entries = {}  # they also count while there is no system
 
-    def intercept(self, request: HTTPConnection) -> Response | None:
+    async def intercept(self, request: HTTPConnection) -> Response | None:
         """Authenticate a request. Returns None if it may pass, because it has the token in a header or a valid cookie.
 
         Otherwise it returns the response to send: a refusal, or a redirect that exchanges the token in a link for a cookie.
@@ -106,12 +116,15 @@ class Login:
             request.scope["query_string"] = target.partition("?")[2].encode()
             return self._admit(request, key, target)
         scheme, _, token = request.headers.get("authorization", "").partition(" ")
-        if (scheme.lower() == "bearer" and _matching(keys, token)) or any(self._has_cookie(request, key) for key in keys):
+        if (scheme.lower() == "bearer" and _matching(keys, token)) or await self._has_session(request):
             return None
         self._tokens.log_invitation(system, _url_of_socket(request))
-        if is_reading and "text/html" in request.headers.get("accept", ""):
-            return self._page(request, _own_address(request), "")
-        return PlainTextResponse(f"{WRONG_TOKEN}. {self._hint}", 401, CHALLENGE)
+        if "text/html" not in request.headers.get("accept", ""):
+            return PlainTextResponse(f"{WRONG_TOKEN}. {self._hint}", 401, CHALLENGE)
+        if not is_reading:
+            return self._page(request, _page_of_form(request), "Your session has ended, so the action was not carried out.")
+        error = "The token in this link is wrong, or has been replaced." if "token" in request.query_params else ""
+        return self._page(request, _own_address(request), error)
 
     async def log_in(self, request: Request) -> Response:
         """Check the token in the posted login form. Sets the cookie and redirects, or shows the form again."""
@@ -122,12 +135,46 @@ class Login:
         target = form.get("next", "")
         return self._page(request, target, "This is not the token.") if key is None else self._admit(request, key, target)
 
+    async def log_out(self, request: Request) -> Response:
+        """End the session in all processes of the cluster, delete its cookie, and lead to the login page."""
+        if is_from_other_site(request):
+            raise HTTPException(403, OTHER_SITE)
+        system = self._admin.find_system(request)
+        response: Response = RedirectResponse("./", 303)
+        for session in self._sessions(request):
+            remember(self._logouts, session, "done")
+            try:
+                if system is not None:
+                    await check_session(system.inspector, session, ends=True)
+            except CastyError as error:
+                response = self._page(request, "/", escape(LOGOUT_IN_DOUBT.format(error)))
+        for key in self._keys(request):
+            response.set_cookie(_cookie_name(key), "", 0, path=None, httponly=True)
+        return response
+
     def _keys(self, request: HTTPConnection) -> list[bytes]:
         return [_digest(token) for token in self._tokens.valid(self._admin.find_system(request))]
 
-    def _has_cookie(self, request: HTTPConnection, key: bytes) -> bool:
-        expiry, _, signature = request.cookies.get(_cookie_name(key), "").partition(".")
-        return hmac.compare_digest(signature.encode(), _sign(key, expiry).encode()) and int(expiry) > self._env.wall_time()
+    def _sessions(self, request: HTTPConnection) -> Iterator[str]:
+        """Yield the sessions of the cookies that are signed and have not expired. Each token may have one."""
+        for key in self._keys(request):
+            session, _, signature = request.cookies.get(_cookie_name(key), "").partition(".")
+            is_signed = hmac.compare_digest(signature.encode(), _sign(key, session).encode())
+            if is_signed and int(session.partition("-")[0]) > self._env.wall_time():
+                yield session
+
+    async def _has_session(self, request: HTTPConnection) -> bool:
+        session = next(self._sessions(request), None)
+        if session is None or session in self._logouts:
+            return False
+        system = self._admin.find_system(request)
+        try:
+            if system is not None and await check_session(system.inspector, session):
+                return False
+        except CastyError as error:
+            request.scope[UNCHECKED_SESSION] = error
+        request.scope[HAS_SESSION] = True
+        return True
 
     def _admit(self, request: HTTPConnection, key: bytes, target: str) -> Response:
         """Return a redirect to ``target`` that sets the session cookie, signed with ``key``, the hash of the accepted token.
@@ -136,10 +183,10 @@ class Login:
         """
         if not target.startswith("/") or target.startswith("//") or ".." in unquote(target.partition("?")[0]):
             target = "/"
-        expiry = str(int(self._env.wall_time()) + SESSION_SECONDS)
+        session = f"{int(self._env.wall_time()) + SESSION_SECONDS}-{self._env.token(8).hex()}"
         is_https = request.scope["scheme"] == "https" or request.headers.get("origin", "").startswith("https:")
         response = RedirectResponse(_relative_root(request) + target, 303)
-        value = f"{expiry}.{_sign(key, expiry)}"
+        value = f"{session}.{_sign(key, session)}"
         # Without a path, a browser limits the cookie to the folder of the address that it has requested, with all prefixes.
         response.set_cookie(_cookie_name(key), value, SESSION_SECONDS, path=None, secure=is_https, httponly=True)
         return response
@@ -164,6 +211,12 @@ def _own_address(request: HTTPConnection) -> str:
     """The path within the app and the query of a request, without a token."""
     query = urlencode([(name, value) for name, value in request.query_params.multi_items() if name != "token"])
     return _own_path(request) + (f"?{query}" if query else "")
+
+
+def _page_of_form(request: HTTPConnection) -> str:
+    """The path within the app and the query of the page that has posted a form. All pages lie in one folder."""
+    path, mark, query = request.headers.get("referer", "").partition("?")
+    return f"/{path.rpartition('/')[2]}{mark}{query}"
 
 
 def _url_of_socket(request: HTTPConnection) -> str:

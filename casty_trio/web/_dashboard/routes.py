@@ -4,6 +4,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from functools import cache, partial
 from importlib.resources import files
 from typing import Any, Final, cast
+from urllib.parse import quote, unquote
 
 import jinja2
 from starlette.exceptions import HTTPException
@@ -12,13 +13,16 @@ from starlette.responses import HTMLResponse, RedirectResponse, Response
 from starlette.routing import BaseRoute, Route
 
 from casty_trio._base.env import RealEnv
+from casty_trio._base.failures import shortened
 from casty_trio._node.monitoring import formatting, problem_detection, stored_workflows
 from casty_trio._node.system import ClusteredActorSystem
 from casty_trio._workflows.handles import bulk_actions
 from casty_trio.errors import CastyError, RequestRefusedError, SettingsError
-from casty_trio.web._admin.arguments import FILTERS, read_arguments
-from casty_trio.web._admin.context import Admin
+from casty_trio.web._admin.arguments import read_arguments
+from casty_trio.web._admin.context import HAS_SESSION, Admin
 from casty_trio.web._dashboard import charts, pages, summaries, template_filters
+from casty_trio.web._dashboard.actions import ACTIONS
+from casty_trio.web._dashboard.template_filters import link
 
 _PAGES: Final = {
     "/": ("overview.html", pages.overview),
@@ -32,28 +36,15 @@ _PAGES: Final = {
     "/messages": ("messages.html", pages.messages),
     "/store": ("store.html", pages.store),
 }
-# Each action, and the parameters that it applies. "list", and "prefix" and "after" of a schedule, select the next page.
-_ACTIONS: Final[dict[Callable[[pages.Visit], Awaitable[str]], tuple[str, ...]]] = {
-    pages.retry: ("number",),
-    pages.discard: ("number",),
-    pages.drain: ("node",),
-    pages.down: ("node",),
-    pages.retry_workflow: ("type", "id", "list"),
-    pages.resume: ("type", "id", "force", "list"),
-    pages.cancel: ("type", "id", "force", "list"),
-    pages.retry_all: (*FILTERS, "all", "as_of"),
-    pages.resume_all: (*FILTERS, "all", "as_of", "force"),
-    pages.cancel_all: (*FILTERS, "all", "as_of"),
-    pages.pause_queue: ("name",),
-    pages.resume_queue: ("name",),
-    pages.set_queue_limits: ("name", "limit", "limit_per_key"),
-    pages.reset_queue_limits: ("name",),
-    pages.pause_schedule: ("name", "prefix", "after"),
-    pages.resume_schedule: ("name", "prefix", "after"),
-    pages.trigger_schedule: ("name", "prefix", "after"),
-    pages.delete_schedule: ("name", "prefix", "after"),
-}
 _FILES: Final = {"dashboard.css": "text/css", "dashboard.js": "text/javascript", "logo.svg": "image/svg+xml"}
+
+_UPDATE_HEADER: Final = "casty-update"
+"""The header with which the script of a page asks for an update."""
+
+_NOTICE_COOKIE: Final = "casty_notice"
+_NOTICE_SECONDS: Final = 30
+_MAX_NOTICE: Final = 300
+"""The length of a notice in characters. Each may take 12 bytes of the 4 096 that a cookie has."""
 
 
 def dashboard_routes(admin: Admin) -> list[BaseRoute]:
@@ -61,10 +52,8 @@ def dashboard_routes(admin: Admin) -> list[BaseRoute]:
     dashboard = _Dashboard(admin)
     return [
         *(Route(path, partial(dashboard.show, template, page)) for path, (template, page) in _PAGES.items()),
-        *(
-            Route(f"/{action.__name__.replace('_', '-')}", partial(dashboard.redirect, action), methods=["POST"])
-            for action in _ACTIONS
-        ),
+        *(Route(f"/{name}", partial(dashboard.act, name), methods=["POST"]) for name in ACTIONS),
+        Route("/login", partial(dashboard.redirect, pages.after_login)),
         Route("/search", partial(dashboard.redirect, pages.search)),
         Route("/workflows-of-period", partial(dashboard.redirect, pages.workflows_of_period)),
         *(_file_route(name, media_type) for name, media_type in _FILES.items()),
@@ -109,7 +98,7 @@ def _templates() -> jinja2.Environment:
         }
     )
     functions = (
-        template_filters.link,
+        link,
         charts.chart,
         summaries.recent,
         summaries.failures_of,
@@ -138,39 +127,82 @@ class _Dashboard:
     ) -> Response:
         try:
             variables = await page(self._visit(request, request.query_params))
-            return self._render(request, variables.get("template", template), variables)
+        except (CastyError, HTTPException) as error:
+            is_missing = isinstance(error, RequestRefusedError) and await self._may_inspect(request)
+            return self._explain(request, error, is_missing=is_missing)
+
+        # The updates of another tab must not take the notice.
+        notice = "" if _UPDATE_HEADER in request.headers else unquote(request.cookies.get(_NOTICE_COOKIE, ""))
+        response = self._render(request, variables.get("template", template), {**variables, "notice": notice})
+        if notice:
+            response.set_cookie(_NOTICE_COOKIE, "", 0, path=None, httponly=True)
+        return response
+
+    async def redirect(self, find_page: Callable[[pages.Visit], Awaitable[str]], request: Request) -> Response:
+        try:
+            return RedirectResponse(await find_page(self._visit(request, request.query_params)), 303)
         except (CastyError, HTTPException) as error:
             return self._explain(request, error)
 
-    async def redirect(self, action: Callable[[pages.Visit], Awaitable[str]], request: Request) -> Response:
+    async def act(self, name: str, request: Request) -> Response:
+        """Perform an action, and lead back to the page of its form. A cookie carries the notice, so a reload has none."""
+        action = ACTIONS[name]
+        back = ""
         try:
-            arguments: Mapping[str, str] = request.query_params
-            if request.method == "POST":
-                arguments = await read_arguments(request, _ACTIONS[action], accepts_form=True)
-            return RedirectResponse(await action(self._visit(request, arguments)), 303)
+            arguments = await read_arguments(request, (*action.parameters, "once", "back"), accepts_form=True)
+            back = _own_page(arguments.get("back", ""))
+            visit = self._visit(request, arguments)
+            notice = await action.perform(name, visit)
         except (CastyError, HTTPException) as error:
-            return self._explain(request, error)
+            return self._explain(request, error, back=back)
+        response = RedirectResponse(back or action.next_page(visit), 303)
+        text = quote(shortened(notice, _MAX_NOTICE), safe="", errors="replace")
+        response.set_cookie(_NOTICE_COOKIE, text, _NOTICE_SECONDS, path=None, httponly=True)
+        return response
+
+    async def _may_inspect(self, request: Request) -> bool:
+        """Whether the nodes permit queries. If so, a refused query has named something that does not exist."""
+        try:
+            await self._admin.system(request).inspector.dead_letters(1)
+        except CastyError:
+            return False
+        return True
 
     def _visit(self, request: Request, arguments: Mapping[str, str]) -> pages.Visit:
         return pages.Visit(self._admin.system(request).inspector, arguments, self._env.wall_time())
 
-    def _explain(self, request: Request, error: CastyError | HTTPException) -> Response:
+    def _explain(
+        self, request: Request, error: CastyError | HTTPException, *, is_missing: bool = False, back: str = ""
+    ) -> Response:
         if isinstance(error, HTTPException):
             status = error.status_code
             text = error.detail
         else:
             status = 400 if isinstance(error, RequestRefusedError | SettingsError) else 503
             text = ". ".join([str(error), *getattr(error, "__notes__", ())])
-        return self._render(request, "error.html", {"status": status, "text": text}, status)
+        variables = {"text": text, "is_missing": is_missing or status == 404, "back": back, "notice": ""}
+        return self._render(request, "error.html", variables, status)
 
     def _render(self, request: Request, template: str, variables: pages.Variables, status: int = 200) -> Response:
         system = self._admin.find_system(request)
+        node = system if isinstance(system, ClusteredActorSystem) else None
         page = self._templates.get_template(template).render(
             variables,
+            http_status=status,
             system_name="casty_trio" if system is None else system.name,
-            own_node=system.node_id if isinstance(system, ClusteredActorSystem) else "",
+            own_node="" if node is None else node.node_id,
+            is_outside=node is not None and (node.health in ("left", "ended") or not node.members),
+            has_session=HAS_SESSION in request.scope,
             actions=self._admin.actions,
             updates=request.method != "POST",
             now=self._env.wall_time(),
+            once=self._env.token(12).hex(),
+            here=link(request.scope["path"].rpartition("/")[2] or "./", **request.query_params),
         )
         return HTMLResponse(page, status)
+
+
+def _own_page(address: str) -> str:
+    """Return ``address`` if it is that of a page, and otherwise an empty string, so that no form leads to another site."""
+    page = address.partition("?")[0]
+    return address if page == "./" or (page and f"/{page}" in _PAGES) else ""

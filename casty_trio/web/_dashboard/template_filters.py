@@ -14,6 +14,8 @@ from casty_trio._node.monitoring.formatting import DURATIONS, SIZES, Units, dura
 NOTHING: Final = Markup('<span class="muted">&ndash;</span>')
 
 _INVISIBLE: Final = frozenset({"Cc", "Cf", "Cs", "Zl", "Zp"})  # controls, directions of text, surrogates, line ends
+_ESCAPE: Final = '<span class="escape">{}</span>'
+_OUTER_SPACE: Final = re.compile(r"\A\s|\s\Z")
 _JSON_TOKEN: Final = re.compile(
     r'(?P<key>"(?:[^"\\]|\\.)*"(?=:))|(?P<string>"(?:[^"\\]|\\.)*")|(?P<literal>[\w.+-]+)|[^"\w-]+'
 )
@@ -76,9 +78,12 @@ def printable(value: object) -> object:
 
 
 def name(text: str) -> Markup:
-    """Render an id or another name as HTML. Its writing direction is isolated, and invisible characters are shown."""
-    marked = str(escape(text)).translate(_escapes(text, '<span class="escape">{}</span>', keep=""))
-    return Markup(f"<bdi>{marked}</bdi>")
+    """Render an id or another name as HTML. Its writing direction is isolated, and invisible characters are shown.
+
+    So is a space at its start or its end.
+    """
+    marked = str(escape(text)).translate(_escapes(text, _ESCAPE, keep=""))
+    return Markup("<bdi>" + _OUTER_SPACE.sub(_ESCAPE.format("\N{OPEN BOX}"), marked) + "</bdi>")
 
 
 def highlighted(value: object, indent: int | None = 2) -> Markup:

@@ -30,9 +30,11 @@ class Nodes:
 
 
 @contextmanager
-def running_nodes(folder: Path, count: int, program: str = "tests.web.dashboard.program:Note") -> Generator[Nodes]:
-    """Start the nodes n1, n2 and so on, with actions. The block starts when all are ready."""
-    store, processes, urls = str(folder / "store.db"), {}, {}
+def running_nodes(
+    folder: Path, count: int, program: str = "tests.web.dashboard.program:Note", store: str = ""
+) -> Generator[Nodes]:
+    """Start the nodes n1, n2 and so on, with actions. The block starts when all are ready. The default store is SQLite."""
+    store, processes, urls = store or str(folder / "store.db"), {}, {}
     variables = {**os.environ, "CASTY_HTTP_TOKEN": TOKEN}
     with ExitStack() as stack:
         for number, port in enumerate(stack.enter_context(reserve_ports(count, Random())), 1):

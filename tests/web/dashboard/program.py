@@ -51,6 +51,9 @@ class Note(Entity[Lines], num_shards=12, timeout=3600, passivation=Passivation(i
     async def hang(self) -> None:
         await anyio.sleep_forever()
 
+    async def ponder(self) -> None:
+        await anyio.sleep(0.9)
+
     async def fail(self, text: str) -> None:
         raise ValueError(text)
 

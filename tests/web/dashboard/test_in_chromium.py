@@ -7,6 +7,7 @@ from contextlib import closing
 from functools import partial
 from pathlib import Path
 
+import httpx
 import pytest
 from playwright.sync_api import Page, expect
 
@@ -14,6 +15,7 @@ from casty_trio import Every
 from casty_trio.errors import ActorFailedError
 from tests.helpers.browser import page as page
 from tests.node.monitoring.jobs import Nightly, Scan
+from tests.stores.postgres import postgres_server
 from tests.web.dashboard.mail import run_job, send_invoice, send_reminder
 from tests.web.dashboard.nodes import TOKEN, Nodes, running_nodes
 from tests.web.dashboard.program import HOSTILE_IDS, Note
@@ -250,3 +252,78 @@ def test_run_of_an_agent_is_shown_as_requests_and_tools_with_tokens(tmp_path: Pa
         expect(steps.filter(has_text='with {"city": "Oslo"}')).to_contain_text('→ {"degrees": 4}')
         expect(steps.nth(5)).to_contain_text("asks the model to try again: Use the code of the airport.")
         expect(steps.last).to_contain_text(ANSWER)
+
+
+def test_drained_node_says_on_each_page_that_it_does_not_see_the_cluster(tmp_path: Path, page: Page) -> None:
+    with running_nodes(tmp_path, 2) as nodes:
+        log_in(page, nodes)
+        page.goto(nodes.urls["n1"])
+        page.get_by_role("row").filter(has_text="n1").get_by_role("button", name="Drain").click()
+        expect(page.get_by_role("dialog")).to_contain_text("This node serves the page that you see")
+        page.get_by_role("dialog").get_by_role("button", name="Drain").click()
+        expect(page.locator("#live")).to_have_text("Cut off")
+        page.get_by_role("link", name="Entities").click()
+        expect(page.locator("main")).to_contain_text("n1 serves this page, but is in no cluster")
+        expect(page.locator("main")).not_to_contain_text("Nothing is stuck")
+
+
+def test_store_that_is_away_and_paused_updates_are_named(node: Nodes, page: Page, tmp_path: Path) -> None:
+    page.goto(f"{node.urls['n1']}entity?type=Note&id=ann")
+    expect(page.locator("main")).to_contain_text("Nothing runs and nothing is stored")
+    with closing(sqlite3.connect(tmp_path / "store.db")) as database:
+        database.execute("BEGIN IMMEDIATE")
+        node.portal.start_task_soon(node.client.entity(Note, "bob").write, "tea")
+        expect(page.get_by_role("region", name="State")).to_contain_text("Cannot be read")
+    page.locator("#live").click()
+    expect(page.get_by_role("alert")).to_contain_text(re.compile(r"The updates are paused. You see the data of \d"))
+
+
+def test_double_click_and_logout_count_on_all_nodes_of_a_postgres_store(tmp_path: Path, page: Page) -> None:
+    with (
+        postgres_server(fsync=False) as server,
+        running_nodes(tmp_path, 2, "tests.node.monitoring.jobs:serve_all", server.get_uri()) as nodes,
+    ):
+        page.goto(f"{nodes.urls['n1']}login")
+        page.get_by_label("Admin token").fill(TOKEN)
+        page.get_by_role("button", name="Log in").click()
+        page.get_by_role("link", name="Schedules").click()
+        page.get_by_role("button", name="Run now").click()
+        with page.expect_request(re.compile("trigger-schedule")) as sent:
+            page.get_by_role("dialog").get_by_role("button", name="Run now").dblclick(delay=20)
+        expect(page.get_by_role("status")).to_contain_text("has started")
+
+        cookies = {each["name"]: each["value"] for each in page.context.cookies()}
+        with httpx.Client(base_url=nodes.urls["n2"], cookies=cookies, trust_env=False, timeout=30) as other:
+            assert other.post("trigger-schedule?name=Nightly&prefix=&after=", data=sent.value.post_data_json).is_redirect
+            assert nodes.portal.call(nodes.client.schedules.info, "Nightly").started == 1
+            page.reload()
+            expect(page.get_by_role("status")).to_have_count(0)
+            page.get_by_role("button", name="Log out").click()
+            expect(page.get_by_label("Admin token")).to_be_visible()
+            assert other.get("schedules").status_code == 401
+
+
+def test_question_about_limits_refuses_a_typo_forgets_it_and_keeps_the_focus(tmp_path: Path, page: Page) -> None:
+    with running_nodes(tmp_path, 1, "tests.node.monitoring.jobs:serve_all") as node:
+        log_in(page, node)
+        page.goto(f"{node.urls['n1']}queues")
+        limit, question = page.get_by_label("In the whole cluster"), page.get_by_role("dialog")
+        page.get_by_role("button", name="Limits").click()
+        limit.clear()
+        limit.press_sequentially("abc\n")
+        expect(question.locator("input:invalid")).to_have_count(1)
+
+        limit.fill("77")
+        for key in ["Tab"] * 7 + ["Shift+Tab"] * 7:
+            page.keyboard.press(key)
+            assert question.locator(":focus").count() == 1
+        page.get_by_role("button", name="Back").click()
+        page.get_by_role("button", name="Limits").click()
+        expect(limit).to_have_value("2")
+
+        limit.fill("3.0")
+        page.get_by_label("No limit").last.check()
+        page.get_by_role("button", name="Save").click()
+        expect(page.get_by_role("status")).to_contain_text("The queue scans has the new limits")
+        queue = node.portal.call(node.client.queues.info, "scans")
+        assert (queue.limit, queue.limit_per_key) == (3, None)

@@ -60,40 +60,72 @@ function patchChildren(old, fresh) {
 }
 
 let updated = new Date();
+let failure = "";
 
 async function update() {
-  let failure = "";
   try {
-    const response = await fetch(location.href, { cache: "no-store", signal: AbortSignal.timeout(TIMEOUT) });
+    const options = { cache: "no-store", headers: { "Casty-Update": "true" }, signal: AbortSignal.timeout(TIMEOUT) };
+    const response = await fetch(location.href, options);
     const page = new DOMParser().parseFromString(await response.text(), "text/html");
     if (response.status === 401) return location.reload();
     if (!page.querySelector("#content")) failure = `replies with status ${response.status}`;
     else {
-      patchChildren(document.getElementById("content"), page.getElementById("content"));
+      patch(document.getElementById("content"), page.getElementById("content"));
       document.title = page.title;
       updated = new Date();
+      failure = "";
     }
   } catch {
     failure = "does not reply";
   }
-  showFailure(failure);
-}
-
-function showFailure(failure) {
-  const banner = document.getElementById("gone");
-  const text = `The node of this page ${failure}. You see the data of ${updated.toLocaleTimeString()}. Trying again…`;
-  if (failure && banner.textContent !== text) banner.textContent = text;
-  banner.hidden = !failure;
-  root.classList.toggle("stale", Boolean(failure));
   showState();
 }
 
 const isPaused = () => document.getElementById("live").ariaPressed === "true";
 
 function showState() {
-  const state = isPaused() ? "Paused" : root.classList.contains("stale") ? "Offline" : "Live";
-  document.querySelector("#live .label").textContent = state;
+  const banner = document.getElementById("gone");
+  const age = `You see the data of ${updated.toLocaleTimeString()}.`;
+  const text = isPaused() ? `The updates are paused. ${age}` : `The node of this page ${failure}. ${age} Trying again…`;
+  banner.hidden = !failure && !isPaused();
+  if (!banner.hidden && banner.textContent !== text) banner.textContent = text;
+  banner.classList.toggle("paused", isPaused());
+  root.classList.toggle("stale", Boolean(failure));
+
+  const state = isPaused() ? "Paused" : failure ? "Offline" : document.getElementById("content").dataset.state;
+  const live = document.getElementById("live");
+  live.querySelector(".label").textContent = state;
+  live.classList.toggle("good", state === "Live");
+  live.classList.toggle("bad", state !== "Live");
 }
+
+// A limit has either a number or the choice "No limit". `changed` is the control that the user has just changed.
+function syncLimit(limit, changed) {
+  const [number, unlimited] = limit.querySelectorAll("input");
+  if (changed === number) unlimited.checked = false;
+  if (unlimited.checked) number.value = "";
+  number.required = !unlimited.checked;
+}
+
+addEventListener("input", ({ target }) => target.closest(".limit") && syncLimit(target.closest(".limit"), target));
+
+// A question opens with the real values, and not with those that were typed before.
+addEventListener("beforetoggle", ({ target, newState }) => {
+  if (newState !== "open" || !target.matches(".question")) return;
+  target.querySelector("form").reset();
+  for (const limit of target.querySelectorAll(".limit")) syncLimit(limit);
+}, true);
+
+// Tab stays inside an open question.
+addEventListener("keydown", (event) => {
+  const controls = [...document.querySelectorAll(":popover-open :is(button, input:not([type=hidden]))")];
+  if (event.key !== "Tab" || !controls.length) return;
+  event.preventDefault();
+  controls.at((controls.indexOf(document.activeElement) + (event.shiftKey ? -1 : 1)) % controls.length).focus();
+});
+
+// The browser may keep a page for its button "Back", with old data, used forms, and a session that has ended.
+addEventListener("pageshow", (event) => event.persisted && location.reload());
 
 addEventListener("DOMContentLoaded", async () => {
   const live = document.getElementById("live");

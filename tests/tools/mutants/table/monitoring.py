@@ -71,7 +71,13 @@ MUTANTS = [
         "M3-http",
         "the admin app accepts requests without the token",
         "web/test_admin_app.py::test_strangers_get_only_probes_and_metrics_without_ids_and_states",
-        ("Login.intercept", "self._has_cookie(request, key)", "True"),
+        ("Login.intercept", "await self._has_session(request)", "True"),
+    ),
+    mutant(
+        "M3-logout",
+        "the cookie of a session that has ended opens the dashboard of another node",
+        "web/dashboard/test_sessions.py::test_logout_ends_the_session_on_all_nodes_and_clients_and_after_a_restart",
+        ("Login._has_session", "await check_session(system.inspector, session)", "False"),
     ),
     mutant(
         "M3-log",

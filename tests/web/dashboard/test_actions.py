@@ -1,0 +1,136 @@
+"""An action of the dashboard happens once, and the next page says what has happened."""
+
+from functools import partial
+from pathlib import Path
+
+import anyio
+import httpx
+import pytest
+
+from casty_trio import ClusteredActorSystem, Workflow
+from casty_trio.testing import TestSystem
+from tests.web.dashboard.test_incidents import no_database
+from tests.web.dashboard.test_pages import browser, dashboard, export, words
+from tests.web.test_arguments_of_actions import busy_office, facts, forms
+
+pytestmark = pytest.mark.anyio
+
+virtual_time = pytest.mark.usefixtures("autojump_clock")
+
+
+async def form_of(http: httpx.AsyncClient, page: str, action: str) -> tuple[str, dict[str, str]]:
+    return next(form for form in forms(await http.get(page)) if form[0].partition("?")[0] == action)
+
+
+async def test_form_that_reaches_two_nodes_concurrently_starts_one_run(tmp_path: Path) -> None:
+    """M3."""
+    async with (
+        ClusteredActorSystem("shop", store=tmp_path / "db") as first,
+        ClusteredActorSystem("shop", store=tmp_path / "db") as second,
+    ):
+        first.serve(export)
+        await first.schedules.info("export")
+        address, fields = await form_of(browser(first, actions=True), "schedules", "trigger-schedule")
+
+        async def send(system: ClusteredActorSystem) -> None:
+            assert "DoneThe schedule" in words(await browser(system, actions=True).post(address, data=fields))
+
+        async with anyio.create_task_group() as clicks:
+            for system in (first, second, second):
+                clicks.start_soon(send, system)
+        assert (await first.schedules.info("export")).started == 1
+
+
+@virtual_time
+@pytest.mark.parametrize(
+    ("page", "action", "notice"),
+    [
+        ("entity?type=Note&id=bob", "discard", "The message is discarded"),
+        ("messages?after=2", "retry", "The message gets another attempt"),
+        ("workflows?status=failed", "retry-workflow", "Letter/failed-2 has got the request"),
+        ("workflows?status=paused", "resume-all", "workflows have got the request"),
+        ("schedules?prefix=n&after=", "trigger-schedule", "DoneThe schedule"),
+        ("schedules?prefix=n", "delete-schedule", "The schedule nightly is deleted"),
+    ],
+)
+async def test_form_leads_back_with_one_notice_and_a_repetition_changes_nothing(page: str, action: str, notice: str) -> None:
+    async with busy_office() as (system, http):
+        address, fields = await form_of(http, page, action)
+        response = await http.post(address, data=fields)
+        assert str(response.url).endswith(page)
+        assert notice in words(response)
+        assert notice not in words(await http.get(page))
+        before = await facts(system)
+        assert notice in words(await http.post(address, data=fields))
+        assert await facts(system) == before
+
+
+@virtual_time
+async def test_action_does_not_start_if_its_form_cannot_be_recorded(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with busy_office() as (system, http):
+        address, fields = await form_of(http, "messages", "discard")
+        before = await facts(system)
+        with monkeypatch.context() as outage:
+            outage.setattr(system.store, "read", no_database)
+            assert "has not started the action" in words(await http.post(address, data=fields), 503)
+        assert await facts(system) == before
+
+
+@virtual_time
+async def test_action_that_has_failed_in_doubt_is_not_repeated(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with busy_office() as (system, http):
+        address, fields = await form_of(http, "messages", "discard")
+        monkeypatch.setattr(system.store, "resolve", lambda *_, **__: no_database())
+        assert (await http.post(address, data=fields)).status_code == 503
+        assert "may still take effect" in words(await http.post(address, data=fields), 409)
+
+
+@virtual_time
+async def test_only_the_choice_removes_a_limit() -> None:
+    async with dashboard(actions=True) as (system, http):
+        system.serve(export)
+        await system.settle()
+        address, fields = await form_of(http, "queues", "set-queue-limits")
+        for wrong in [{"limit": each} for each in ("", "abc", "2.5", "inf")] + [{"limit": "3", "no_limit": "true"}]:
+            response = await http.post(address, data=fields | wrong)
+            assert "either enter a whole number, or choose 'No limit' Go back" in words(response, 400)
+        for choice, limit in (({"limit": " 3.0"}, 3), ({"limit": "", "no_limit": "true"}, None)):
+            await http.post(address, data=fields | choice)
+            assert (await system.queues.info("export")).limit == limit
+
+
+class Buggy(Workflow[str, None]):
+    async def run(self, key: str) -> None:
+        raise KeyError(key)
+
+
+@virtual_time
+async def test_paused_workflow_that_a_cancellation_does_not_end_offers_force() -> None:
+    async with TestSystem() as system, browser(system, actions=True) as http:
+        system.serve(Buggy)
+        await system.workflow(Buggy, "1").start("tea")
+        await system.settle()
+        assert "Its status is now paused" in words(await http.post("resume?type=Buggy&id=1"))
+        await http.post("cancel?type=Buggy&id=1")
+        await system.settle()
+        assert "only End by force ends it" in words(await http.get("entity?type=Buggy&id=1"))
+        assert "Cancel 1 paused" not in words(await http.get("workflows?status=paused"))
+        address, fields = await form_of(http, "workflows?status=paused", "cancel")
+        assert "Its status is now cancelled" in words(await http.post(address, data=fields))
+
+
+@virtual_time
+@pytest.mark.parametrize("action", ["drain", "down"])
+async def test_last_member_is_not_removed_also_while_the_store_is_away(action: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with dashboard(actions=True) as (system, http):
+        address, fields = await form_of(http, "", action)
+        monkeypatch.setattr(system.store, "read", no_database)
+        assert "no other member could take over" in words(await http.post(address, data=fields), 400)
+
+
+@virtual_time
+async def test_form_leads_to_no_other_site() -> None:
+    async with busy_office() as (_, http):
+        post = partial(http.post, "pause-queue?name=mail", follow_redirects=False)
+        for back in ("//localhost/", "https://localhost/queues", "../queues"):
+            assert (await post(data={"back": back})).headers["location"] == "queues"
