@@ -38,12 +38,13 @@ def test_node_that_does_not_see_all_members_gives_no_all_clear(incident: str) ->
 
 async def test_store_that_cannot_be_read_is_not_shown_as_empty_or_healthy(monkeypatch: pytest.MonkeyPatch) -> None:
     async with dashboard() as (system, http):
-        for owner, method in ((system.store, "read"), (system.store, "states"), (system.store.runs, "find")):
+        await system.settle()
+        for owner, method in ((system.store, "list_messages"), (system.store.runs, "find")):
             monkeypatch.setattr(owner, method, no_database)
         entity = words(await http.get("entity?type=Note&id=ann"))
         assert "The state cannot be read" in entity
         assert [each for each in ("No stored", "No events", "nothing is stored") if each in entity] == []
-        assert "1 problem needs attention" in words(await http.get(""))
+        assert "The store cannot be read" in words(await http.get(""))
         assert "Store Unreadable" in words(await http.get("store"))
         assert "The store cannot be read" in words(await http.get("search?q=order-17"))
 
