@@ -42,6 +42,12 @@ def test_secret_file_gives_the_same_login_link(tmp_path, capsys):
     assert saved == clean
 
 
+def test_empty_variable_from_a_file_with_crlf_is_ignored(monkeypatch):
+    monkeypatch.setenv("CASTY_SECRET", SECRET)
+    monkeypatch.setenv("CASTY_SECRET_FILE", "\r")
+    assert main(["login-link", "--system=shop"]) == 0
+
+
 @pytest.mark.parametrize("option", ["--secret-file", "--http-token-file"])
 def test_secret_or_token_in_utf16_is_refused(option, tmp_path, capsys):
     file = save(tmp_path / "saved", SECRET, "utf-16")
