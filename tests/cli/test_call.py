@@ -37,6 +37,17 @@ class Price(pydantic.BaseModel):
     amount: Decimal
 
 
+@dataclass
+class Offer:
+    price: Price | None
+    others: list[Offer]
+
+
+class Note(pydantic.BaseModel):
+    json_value: pydantic.JsonValue
+    anything: Any
+
+
 class Account(Entity[int], num_shards=1):
     async def deposit(self, amount: int) -> int:
         self.state += amount
@@ -78,6 +89,9 @@ class Limiter(Actor):
 class Board(Actor):
     async def path(self) -> str:
         return self.ref.path
+
+    async def echo(self, amount: Decimal, offer: Offer, note: Note) -> tuple[Decimal, Offer, Note]:
+        return amount, offer, note
 
 
 LIMITER = "tests.cli.test_call:Limiter"
@@ -140,6 +154,14 @@ def test_number_for_a_decimal_keeps_its_digits(call: Run) -> None:
     fields = '{"amounts": [19.90, 1.123456789012345678], "price": {"amount": 12345678901234567.89}}'
     code, text = call("Account/ann", "book", fields)
     assert (code, json.loads(text)) == (0, ["19.90", "1.123456789012345678", "12345678901234567.89"])
+
+
+def test_number_stays_exact_for_a_decimal_of_an_actor_and_is_a_float_elsewhere(call: Run) -> None:
+    fields = '{"amount": N, "offer": {"price": {"amount": N}, "others": []}, "note": {"json_value": N, "anything": N}}'
+    number = "0.10000000000000001"
+    code, text = call(BOARD, "echo", fields.replace("N", number))
+    assert code == 0, text
+    assert json.loads(text) == [number, {"price": {"amount": number}, "others": []}, {"json_value": 0.1, "anything": 0.1}]
 
 
 def test_application_error_is_printed_with_its_class_and_fields(call: Run) -> None:

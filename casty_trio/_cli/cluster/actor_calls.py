@@ -56,7 +56,7 @@ def _read_arguments(methods: ActorMethods, name: str, json: str) -> dict[str, An
         raise InvalidCallError(f"{call.signature.title} is a generator, which only a program can read, with system.stream")
 
     types = {field.name: field.type for field in msgspec.structs.fields(call.arguments_class)}
-    arguments = call.signature.bind((), ArgumentsFromJson(name, json).given())
+    arguments = call.signature.bind((), ArgumentsFromJson(name, json).undecoded())
     for parameter, value in arguments.items():
         try:
             arguments[parameter] = from_json(value, types[parameter])

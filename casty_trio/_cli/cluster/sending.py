@@ -16,7 +16,7 @@ from casty_trio._cli.cluster_options import (
 )
 from casty_trio._cli.imports import import_object
 from casty_trio._cli.output import printable_json, printable_lines
-from casty_trio._wire.serialization.json_values import fields_from_json, from_json, to_json
+from casty_trio._wire.serialization.json_values import from_json, model_input_from_json, to_json
 from casty_trio._wire.serialization.types.pydantic_models import input_name, is_model, parse_model
 from casty_trio._wire.serialization.types.type_inspection import fields_of, is_data, runtime_class
 from casty_trio.errors import SettingsError
@@ -68,8 +68,9 @@ def _read_message(options: argparse.Namespace) -> tuple[type, dict[str, Any], st
         raise SettingsError(f"{cls!r} is not a message class")
     hints = {field.alias: field.annotation for field in fields_of(cls)} if is_data(cls) else {}
     try:
-        fields = fields_from_json(options.fields)
-        if not is_model(cls):  # a model parses its input itself, with its aliases and validators
+        if is_model(cls):  # a model parses its input itself, with its aliases and validators
+            fields = model_input_from_json(options.fields, cls)
+        else:
             undecoded = msgspec.json.decode(options.fields, type=dict[str, msgspec.Raw])
             fields = {name: from_json(value, hints[name]) for name, value in undecoded.items()}
     except KeyError as error:

@@ -2,21 +2,23 @@
 
 from __future__ import annotations
 
-from decimal import Decimal
-from typing import Any, get_args
+from collections.abc import Callable
+from decimal import Decimal, InvalidOperation
+from typing import Any, get_args, get_origin
 
 import msgspec
 
 from casty_trio._base.refs.ref import ActorRef
+from casty_trio._wire.serialization.types.message_types import strip_annotation
 from casty_trio._wire.serialization.types.pydantic_models import is_model, parse_model
 from casty_trio._wire.serialization.types.secret_values import unmarked_type
-from casty_trio._wire.serialization.types.type_inspection import class_of, runtime_class
+from casty_trio._wire.serialization.types.type_inspection import class_of, fields_of, is_data, runtime_class
 from casty_trio._wire.serialization.types.wrapped_types import wrapper_of
 
 
-def fields_from_json(text: str) -> dict[str, Any]:
-    """Decode a JSON object as the input of a model. A number keeps its value, also if a float cannot hold it."""
-    return msgspec.json.Decoder(dict[str, Any], float_hook=_exact_number).decode(text)
+def model_input_from_json(text: str, cls: type) -> dict[str, Any]:
+    """Decode a JSON object as the input of the pydantic model ``cls``."""
+    return msgspec.json.Decoder(dict[str, Any], float_hook=_float_hook(cls)).decode(text)
 
 
 def from_json(value: object, annotation: Any) -> Any:
@@ -27,9 +29,9 @@ def from_json(value: object, annotation: Any) -> Any:
     """
     try:
         if isinstance(value, msgspec.Raw):
-            # A model gets decoded values, so its `Decimal` fields would otherwise see only floats.
-            float_hook = _exact_number if _has_model(annotation) else None
-            return msgspec.json.Decoder(annotation, dec_hook=_convert_other, float_hook=float_hook).decode(value)
+            return msgspec.json.Decoder(annotation, dec_hook=_convert_other, float_hook=_float_hook(annotation)).decode(
+                value
+            )
         return msgspec.convert(value, annotation, str_keys=True, dec_hook=_convert_other)
     except (TypeError, msgspec.MsgspecError) as error:  # in older releases, MsgspecError is not a ValueError
         raise ValueError(str(error)) from error
@@ -40,13 +42,33 @@ def to_json(value: object) -> str:
     return msgspec.json.encode(value, enc_hook=_simplify_other).decode()
 
 
-def _has_model(annotation: Any) -> bool:
-    return is_model(annotation) or any(map(_has_model, get_args(annotation)))
+def _float_hook(annotation: Any) -> Callable[[str], object] | None:
+    """Return the function that decodes the numbers for which msgspec knows no type; None if they are floats.
+
+    A pydantic model gets decoded values, so a float would round its `Decimal` fields. The hook also affects fields of the
+    type ``Any``, so only types that contain such a model get it.
+    """
+    models = filter(is_model, _types_in(annotation))
+    return _exact_number if any(Decimal in _types_in(model) for model in models) else None
+
+
+def _types_in(annotation: Any) -> list[Any]:
+    """Return a type, and the types of its arguments and fields at any depth."""
+    found = [strip_annotation(annotation)]
+    for each in found:  # the list grows meanwhile
+        fields = fields_of(each) if is_data(get_origin(each) or each) else ()
+        parts = map(strip_annotation, (*get_args(each), *(field.annotation for field in fields)))
+        found += [part for part in parts if part not in found]
+    return found
 
 
 def _exact_number(text: str) -> float | Decimal:
     """Return a JSON number as a float, unless that would change its value."""
-    return float(text) if Decimal(repr(float(text))) == Decimal(text) else Decimal(text)
+    try:
+        exact = Decimal(text)
+    except InvalidOperation:
+        raise ValueError("Number out of range") from None
+    return float(text) if Decimal(repr(float(text))) == exact else exact
 
 
 def _convert_other(annotation: Any, value: object) -> Any:
