@@ -9,6 +9,7 @@ import anyio
 import pytest
 
 from casty_trio import ActorRef, Behavior, Behaviors, ClusterClient, ClusteredActorSystem
+from casty_trio._cluster.sharding.entities import parked_tells
 from casty_trio._cluster.sharding.entities.parked_tells import MAX_TELLS
 from casty_trio._durable.engine import service
 from casty_trio._stores.records import StateClaim, StoredState
@@ -205,7 +206,9 @@ def test_parked_tells_come_before_an_ask_and_many_of_them_start_their_entity(tel
 
 
 @pytest.mark.parametrize("is_store_back", [True, False])
-def test_parked_tells_are_stored_or_dead_letters_when_the_node_stops(is_store_back: bool) -> None:
+def test_parked_tells_are_stored_or_dead_letters_when_the_node_stops(
+    is_store_back: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def body(bank: Bank) -> None:
         await bank.start_outage(waiting=LIMIT, seconds=1)
         bank.tell_deposits(NAMES)
@@ -216,6 +219,7 @@ def test_parked_tells_are_stored_or_dead_letters_when_the_node_stops(is_store_ba
     async def count_stored() -> int:
         return sum([await store.read("account", name) is not None for name in NAMES])
 
+    monkeypatch.setattr(parked_tells, "MAX_AT_END", 20)
     store, dead_letters = FaultyStore(), []
     run(body, lambda: store)
     if is_store_back:

@@ -25,7 +25,7 @@ BATCH: Final = 200
 """The number of entities that start together when the store is back."""
 
 MAX_AT_END: Final = 50_000
-"""The number of entities that start together before their type ends. More would risk the memory, and miss the grace."""
+"""The number of entities that start together before their type ends. More would risk the memory, so they take turns."""
 
 POLL_INTERVAL: Final = 0.05
 """Seconds between two checks whether the store has room for the next batch."""
@@ -59,10 +59,12 @@ class ParkedTells:
             self._has_task = True
             self._node.nursery.start_soon(self._start_gradually, "parked entities")
 
-    def start_before_end(self) -> None:
-        """Start the parked entities now, because their type is ending, and its end waits only for running actors."""
+    def start_before_end(self) -> bool:
+        """Start parked entities now, because the end of their type waits only for running actors. True if any started."""
+        before = len(self._messages)
         if self._has_task:
             self._start_parked(list(islice(self._messages, MAX_AT_END)))
+        return len(self._messages) < before
 
     async def _start_gradually(self) -> None:
         persistence = self._node.runtime.require_persistence()
