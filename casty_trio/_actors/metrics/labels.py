@@ -6,16 +6,21 @@ services and the names of classes are a part of the program.
 
 from __future__ import annotations
 
-from typing import Any
+import re
+from typing import Any, Final
 
 from casty_trio._actors.behaviors.behavior import Broadcasted, ObjectBehavior, Pool, Wrapper
 from casty_trio._base.interfaces.context import Behavior
+
+GENERATED_END: Final = re.compile(r"(?<=[\W_])[A-Za-z]*\d.*|(?<=[A-Za-z]{3})\d+$")
+"""Matches the end of a key that contains an id, as in ``room-17`` or ``room17``, but nothing of ``s3-uploads``."""
 
 
 def label_of(behavior: Behavior[Any]) -> str:
     """Return the key of a service, or else the name of an `Actor` class. Other behaviours have no label: it is empty."""
     if isinstance(behavior, Wrapper) and behavior.added.services:
-        return behavior.added.services[0].name
+        # With one key for each room or tenant, the labels would show their ids, and use up the limited number of meters.
+        return GENERATED_END.sub("*", behavior.added.services[0].name)
     if isinstance(behavior, Wrapper | Broadcasted):
         return label_of(behavior.behavior)
     if isinstance(behavior, Pool):
