@@ -17,7 +17,7 @@ def output_of(capsys: pytest.CaptureFixture[str], *arguments: str) -> str:
 
 def listed_commands(capsys: pytest.CaptureFixture[str]) -> dict[str, str]:
     groups = output_of(capsys, "--help").partition("run nodes:")[2]
-    return dict(re.findall(r"^  (\w+(?: \w+)?)  +(.+)$", groups, re.MULTILINE))
+    return dict(re.findall(r"^  ([\w-]+(?: \w+)?)  +(.+)$", groups, re.MULTILINE))
 
 
 def test_each_command_is_in_a_group(capsys: pytest.CaptureFixture[str]) -> None:
