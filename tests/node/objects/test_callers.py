@@ -1,4 +1,4 @@
-"""The table in `docs/reference/messaging.md`: each use of an `Actor`, an entity and a topic, from each kind of code."""
+"""The table in `docs/reference/limits/retries.md`: each use of an `Actor`, an entity and a topic, from each kind of code."""
 
 import inspect
 import re
@@ -180,7 +180,7 @@ MISTAKES: dict[str, tuple[Use, str]] = {
 
 
 def documented(row: str, caller: Caller) -> str:
-    page = (Path(__file__).parents[3] / "docs/reference/messaging.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[3] / "docs/reference/limits/retries.md").read_text(encoding="utf-8")
     [cells] = re.findall(rf"^\| {re.escape(row)} \| (.*) \|$", page, re.MULTILINE)
     return str(cells).split(" | ")[COLUMNS[caller]]
 

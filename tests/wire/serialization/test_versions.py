@@ -126,7 +126,7 @@ def test_renamed_struct_can_keep_its_old_tag() -> None:
 
 
 def test_upcaster_can_name_the_class_in_a_union_whose_class_gets_a_field_of_any_type() -> None:
-    """As docs/reference/stored-classes.md shows it."""
+    """As docs/reference/compatible-changes.md shows it."""
     card, wider_card = version("shop:Card", number=str), version("shop:Card", number=str, about=(Any, None))
     old, new = version("test.Bill", how=card | str), unnamed_version(how=wider_card | str)
     stored = [state_codec().encode(old(how)) for how in (card("123"), "cash")]
@@ -142,7 +142,7 @@ def test_upcaster_can_name_the_class_in_a_union_whose_class_gets_a_field_of_any_
 
 
 def test_upcaster_can_name_the_class_in_a_field_that_allows_a_second_class() -> None:
-    """As docs/reference/stored-classes.md shows it."""
+    """As docs/reference/compatible-changes.md shows it."""
     card, invoice = version("shop:Card", number=str), version("shop:Invoice", address=str)
     old = version("test.Payment", how=card)
     stored = state_codec().encode(old(card("123")))
