@@ -178,15 +178,28 @@ class ActorRef(Uncopied, Generic[M_contra], metaclass=_PlainChecks):
         return f"<{type(self).__name__} {self.path}>"
 
 
-def describe_recipient(ref: Any, message: object) -> str:
+class ShardedRef(ActorRef[M_contra]):
+    """A ref that finds entities by the name of their sharded type, on whichever node they run.
+
+    Attributes:
+        shard_type: the name of the type.
+        is_entity: whether the ref leads to one entity. Otherwise, each message is a `ShardEnvelope` with an id.
+    """
+
+    __slots__ = ()
+    is_entity: ClassVar[bool] = True
+    shard_type: str
+
+
+def describe_recipient(ref: ActorRef[Any] | str | None, message: object) -> str:
     """Return the name of a message's recipient for an error message: the path of an entity, or else ``repr(ref)``.
 
     If ``message`` is a `ShardEnvelope`, the path ends with its entity id.
     """
     message = bare_message(message)
-    if isinstance(message, ShardEnvelope) and hasattr(ref, "path"):
+    if isinstance(message, ShardEnvelope) and isinstance(ref, ActorRef):
         return f"{ref.path}/{quote_name(message.entity_id)}"
-    return ref.path if hasattr(ref, "entity_id") else repr(ref)
+    return ref.path if isinstance(ref, ShardedRef) and ref.is_entity else repr(ref)
 
 
 R = TypeVar("R")
