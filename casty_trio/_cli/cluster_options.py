@@ -40,8 +40,9 @@ def add_cluster_options(parser: argparse.ArgumentParser, nodes: str, nodes_help:
     discovery = f"where to look up the addresses of the nodes, {DISCOVERY}"
     place.add_argument("--discovery", metavar="KIND:NAME", help=discovery)
 
-    credentials = parser.add_argument_group("authentication")
-    add_secret_options(credentials)
+    add_secret_options(parser, "authentication with a secret")
+
+    credentials = parser.add_argument_group("authentication with certificates")
     certificate = "use TLS, with the certificate in this PEM file; needs --key and --ca"
     credentials.add_argument("--cert", type=Path, metavar="FILE", help=certificate)
     credentials.add_argument("--key", type=Path, metavar="FILE", help="PEM file with the private key for --cert")
@@ -49,8 +50,8 @@ def add_cluster_options(parser: argparse.ArgumentParser, nodes: str, nodes_help:
     credentials.add_argument("--ca", type=Path, metavar="FILE", help=authorities)
 
 
-def add_secret_options(group: argparse._ArgumentGroup) -> None:  # pyright: ignore[reportPrivateUsage] # it has no other name
-    secret = group.add_mutually_exclusive_group()
+def add_secret_options(parser: argparse.ArgumentParser, heading: str) -> None:
+    secret = parser.add_argument_group(heading).add_mutually_exclusive_group()
     twice = "While you replace the secret, give this option twice: the new secret, then the old one"
     file = f"read the cluster's shared secret from this file (default: the variable CASTY_SECRET, or the store). {twice}"
     secret.add_argument("--secret-file", type=Path, action="append", default=[], metavar="FILE", help=file)

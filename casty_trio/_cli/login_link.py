@@ -22,7 +22,7 @@ def add_login_link_command(commands: Subcommands) -> None:
     command.add_argument("url", nargs="?", default="http://127.0.0.1:8558/", metavar="URL", help=url)
     command.add_argument("--system", required=True, metavar="NAME", help="name of the cluster, which all its nodes share")
     command.add_argument("--store", help=f"read the secret from the cluster's database: {STORE}")
-    add_secret_options(command.add_argument_group("if the nodes have their own secret"))
+    add_secret_options(command, "if the nodes have their own secret")
 
 
 def _print_link(options: argparse.Namespace, env: Env) -> None:
