@@ -32,7 +32,8 @@ class kept(Generic[T]):  # noqa: N801 - a descriptor, like `property`
     Parameters:
         cls: the type of the value; any that an `Entity` can have as its state. The initial value is ``cls()``.
         default: pass None if the value may be None. That is then the initial value.
-        save_every: the seconds after a change until its save starts. It waits for the end of an ordinary method.
+        save_every: the seconds after a change until its save starts; at most half of ``expire_after``. The save waits for
+            the end of an ordinary method.
         expire_after: the seconds without a call or a change after which the value is deleted, even if its actor is not
             running. Each use then counts as a change. By default, the value stays.
 
@@ -61,8 +62,11 @@ class kept(Generic[T]):  # noqa: N801 - a descriptor, like `property`
         if default is not None and default is not ...:
             refuse("the default of kept", default, "None; for other values, keep a dataclass whose fields have defaults")
 
-        self._save_every = to_seconds("save_every", save_every, positive=True, finite=True)
         self._expire_after = float(to_seconds("expire_after", expire_after, positive=True))
+
+        # The changes of methods have to be saved before the expiry. Otherwise, they would hide those of a task.
+        self._save_every = min(to_seconds("save_every", save_every, positive=True, finite=True), self._expire_after / 2)
+
         self._is_optional = default is None
         self._type: Any = cast("Any", cls) | None if self._is_optional else cls
         self._create: Callable[[], object] = type(None) if self._is_optional else cls

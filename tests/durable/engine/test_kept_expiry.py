@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from dataclasses import dataclass, field
 from datetime import timedelta
 from math import inf
 from typing import Any
+from uuid import UUID, uuid4
 
 import anyio
 import pytest
@@ -31,6 +33,14 @@ def session_class(expire_after: float | timedelta, starts: list[object]) -> Any:
 
         async def read(self) -> str | None:
             return self.user
+
+        @reentrant
+        async def log_in_slowly(self, user: str, seconds: float) -> None:
+            await anyio.sleep(seconds)
+            self.user = user
+
+        async def log_in_later(self, user: str, seconds: float) -> None:
+            self.ctx.start_soon(self.log_in_slowly, user, seconds)
 
         @reentrant
         async def follow(self) -> AsyncIterator[str | None]:
@@ -135,3 +145,46 @@ def test_open_stream_keeps_the_value_and_then_the_stored_timer_deletes_it() -> N
             assert not await is_stored(system)
 
     trio.run(main, clock=MockClock(autojump_threshold=0))
+
+
+@pytest.mark.parametrize(
+    ("method", "expire_after", "seconds", "pause"),
+    [("log_in_later", 60, 57, 62), ("log_in_later", 2, 1.5, 3), ("log_in_slowly", 2, 3, 0), ("log_in_slowly", 60, 4, 58)],
+)
+def test_task_or_reentrant_call_postpones_the_expiry(method: str, expire_after: float, seconds: float, pause: float) -> None:
+    async def main() -> None:
+        async with TestSystem() as system:
+            session = start(system, expire_after)
+            await session.log_in("ann")
+            await getattr(session, method)("bob", seconds)
+            await anyio.sleep(pause)
+            assert await session.read() == "bob"
+            await anyio.sleep(expire_after + 1)
+            assert await session.read() is None
+
+    trio.run(main, clock=MockClock(autojump_threshold=0))
+
+
+@dataclass
+class Visit:
+    token: UUID = field(default_factory=uuid4)
+    pages: set[int] = field(default_factory=lambda: set(range(0, 800, 8)))
+
+
+async def test_generated_default_after_an_expiry_is_stored_when_a_call_has_seen_it(entity_system: TestSystem) -> None:
+    class Visitor(Actor):
+        visit = kept(Visit, expire_after=60)
+
+        async def token(self) -> UUID:
+            return self.visit.token
+
+    entity_system.spawn(Behaviors.sharded(Visitor))
+    visitor = entity_system.proxy(Visitor, "a")
+    first = await visitor.token()
+    for seconds in (10, 60, 10):
+        await entity_system.advance(seconds)
+    assert not await is_stored(entity_system, "Visitor")
+
+    second = await visitor.token()
+    await entity_system.restart_entities()
+    assert await visitor.token() == second != first

@@ -67,6 +67,8 @@ class Keeper:
             self._delete_if_expired()
         if self._is_due:
             self._save_in_background()
+        if self.row.has_unused_defaults:
+            self.row.use_defaults()
         self._is_held = True
 
     def release(self, is_use: bool = True) -> None:
@@ -76,6 +78,11 @@ class Keeper:
             self.row.on_used()
         if self._timer is None:
             self._timer = self._cell.runtime.call_later(0.0 if self._is_due else self._declared._save_every, self._on_timer)
+
+    def on_call_ended(self) -> None:
+        """Count the end of a reentrant call or a stream as a use."""
+        if self.row.may_expire:
+            self.row.on_used()
 
     def _on_timer(self) -> None:
         self._timer = None
@@ -163,7 +170,10 @@ class Keeper:
         if self._cell.extras.calls:  # a reentrant call or a stream still uses the value
             self.row.on_used()
         elif self.row.has_expired:
-            self.delete()
+            if self.row.was_changed_without_call(self._attributes.get(self._declared._name)):
+                self.row.on_used()
+            else:
+                self.delete()
 
     async def review_expiry(self) -> None:
         """Delete the value if it has expired, and otherwise set its stored timer again. Call this between two messages."""

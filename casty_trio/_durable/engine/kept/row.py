@@ -61,6 +61,7 @@ class KeptRow:
         may_expire: whether the value has an ``expire_after``.
         used_at: the time of its last use, in scheduler time.
         saves: the number of calls of `queue`.
+        has_unused_defaults: whether a deletion has left generated values, such as a random id, that no later call has seen.
         when_stored: is called once when no change waits any more.
         loss: the reason why the value can never be saved again; usually None.
     """
@@ -79,6 +80,7 @@ class KeptRow:
         self.may_expire: bool = kind.declared._expire_after < math.inf
         self.used_at: float = cell.runtime.clock()
         self.saves: int = 0
+        self.has_unused_defaults: bool = False
         self.when_stored: Callable[[], None] | None = None
         self.loss: AskError | None = None
         self._stray = kind.stray
@@ -131,10 +133,19 @@ class KeptRow:
         revision = self.changes.revision + 1
         outcome = Outcome(revision, None, revision, timers={EXPIRY: None})
         self.state.advance(DELETED_STATE, outcome)
-        self.state.has_generated_values = False  # otherwise, the next save would store the initial value
+
+        # Otherwise, the next save would store the initial value, although nobody uses it.
+        self.has_unused_defaults = self.state.has_generated_values
+        self.state.has_generated_values = False
+
         self.used_at = self.cell.runtime.clock()
         if not self.changes.is_empty:
             self._add(outcome)
+
+    def use_defaults(self) -> None:
+        """Let the next save store the generated values that a deletion has left, because a call can see them now."""
+        self.has_unused_defaults = False
+        self.state.has_generated_values = not self.state.is_stored
 
     def keep_claim(self) -> None:
         """Commit an empty change if nothing is stored. Otherwise, the store would remove the old row with its claim."""
@@ -164,6 +175,10 @@ class KeptRow:
     @property
     def has_expired(self) -> bool:
         return self.cell.runtime.clock() - self.used_at >= self.declared._expire_after - ROUNDING
+
+    def was_changed_without_call(self, value: object) -> bool:
+        """Whether a task, a resource or a hook has changed ``value`` since the last save."""
+        return not self._was_used and self.state.differs(self.state.try_encode(value))
 
     def resume_expiry(self, idle: float | None) -> None:
         """Continue the expiry of a loaded value after ``idle`` seconds without a use; None if it has no stored timer.
