@@ -14,7 +14,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from casty_trio import Actor, Behaviors, Passivation, kept, reentrant
+from casty_trio import Actor, Behaviors, Entity, Passivation, kept, reentrant
 from casty_trio.stores import MemoryStore
 from casty_trio.testing import TestSystem
 
@@ -188,3 +188,25 @@ async def test_generated_default_after_an_expiry_is_stored_when_a_call_has_seen_
     second = await visitor.token()
     await entity_system.restart_entities()
     assert await visitor.token() == second != first
+
+
+async def test_entity_that_replaces_the_actor_drops_the_timer_of_the_expiry() -> None:
+    class Before(Actor):
+        visit = kept(Visit, expire_after=60)
+
+        async def token(self) -> UUID:
+            return self.visit.token
+
+    class After(Entity[Visit], name="Before"):
+        async def token(self) -> UUID:
+            return self.state.token
+
+    store = MemoryStore()
+    async with TestSystem(store=store) as system:
+        system.spawn(Behaviors.sharded(Before))
+        token = await system.proxy(Before, "a").token()
+    async with TestSystem(store=store) as system:
+        system.serve(After)
+        await system.advance(100)
+        assert await store.list_messages(None, 0, 10) == []
+        assert await system.entity(After, "a").token() == token
