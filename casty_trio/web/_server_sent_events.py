@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, aclosing, nullcontext, suppress
+from datetime import timedelta
 from typing import Any, Final, overload
 
 import anyio
@@ -25,7 +26,7 @@ from starlette.types import Receive, Scope, Send
 from casty_trio._base.failures import ClosedDuringAskError, describe_error
 from casty_trio._base.interfaces.workflow_handle import UNDER_WAY, WorkflowHandle
 from casty_trio._base.logs import Log, library_logger
-from casty_trio._base.validation import check_given, check_seconds, refuse
+from casty_trio._base.validation import check_given, refuse, to_seconds
 from casty_trio._durable.entities.entity import Entity
 from casty_trio._durable.entities.history import EntityEvents
 from casty_trio._durable.entities.proxy import target_of
@@ -74,11 +75,16 @@ def event_stream(
     *event_types: type,
     after: int = 0,
     live: LiveValues | None = None,
-    heartbeat: float = 15.0,
+    heartbeat: float | timedelta = 15.0,
 ) -> Response: ...
 @overload
 def event_stream(
-    request: Request, source: WorkflowHandle[Any, Any], /, *, live: LiveValues | None = None, heartbeat: float = 15.0
+    request: Request,
+    source: WorkflowHandle[Any, Any],
+    /,
+    *,
+    live: LiveValues | None = None,
+    heartbeat: float | timedelta = 15.0,
 ) -> Response: ...
 def event_stream(
     request: Request,
@@ -87,7 +93,7 @@ def event_stream(
     *event_types: type,
     after: int = 0,
     live: LiveValues | None = None,
-    heartbeat: float = 15.0,
+    heartbeat: float | timedelta = 15.0,
 ) -> Response:
     """Return a response that follows the events of an entity, or a workflow, for an ``EventSource`` in a browser.
 
@@ -134,7 +140,7 @@ def event_stream(
         ```
     """
     check_given("request", request, Request)
-    check_seconds("heartbeat", heartbeat)
+    heartbeat = to_seconds("heartbeat", heartbeat)
     if live is not None and not isinstance(live, AbstractAsyncContextManager):
         refuse("live", live, "the result of system.pubsub.follow(...) or client.follow_topic(topic)")
     if isinstance(source, WorkflowHandle):

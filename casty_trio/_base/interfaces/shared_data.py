@@ -10,13 +10,14 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Set as AbstractSet
 from contextlib import asynccontextmanager, closing
+from datetime import timedelta
 from types import NoneType
 from typing import Annotated, Any, ClassVar, Final, Generic, Literal, NamedTuple, Protocol, TypeAlias, TypeVar
 
 import msgspec
 from msgspec import Meta
 
-from casty_trio._base.validation import check_count, check_flag, check_seconds, check_text, is_typed_dict, refuse
+from casty_trio._base.validation import as_seconds, check_count, check_flag, check_seconds, check_text, is_typed_dict, refuse
 from casty_trio.errors import SystemClosedError
 
 T = TypeVar("T")
@@ -264,7 +265,7 @@ class SharedValue(Generic[T]):
         value: T = self._access.value(self._name)
         return value
 
-    async def read(self, level: Level = "majority", *, timeout: float = TIMEOUT) -> T:
+    async def read(self, level: Level = "majority", *, timeout: float | timedelta = TIMEOUT) -> T:
         """Get all changes that several nodes have, and return the value.
 
         After a write to a majority, every read from a majority returns the written value or a later one.
@@ -279,7 +280,7 @@ class SharedValue(Generic[T]):
         Examples:
             >>> print(banned.value, await banned.read("majority"))
         """
-        value: T = await self._access.read(self._name, level, timeout)
+        value: T = await self._access.read(self._name, level, as_seconds(timeout))
         return value
 
     @asynccontextmanager
@@ -295,7 +296,7 @@ class SharedValue(Generic[T]):
         with closing(self._access.changes(self._name)) as values:
             yield values
 
-    async def delete(self, *, write: Level = "local", timeout: float = TIMEOUT) -> None:
+    async def delete(self, *, write: Level = "local", timeout: float | timedelta = TIMEOUT) -> None:
         """Reset the value to its initial state. Changes of other nodes that have not arrived here yet survive that.
 
         On a node, it also deletes a value of another kind that has the same name. Then the name is free for any kind.
@@ -311,7 +312,7 @@ class SharedValue(Generic[T]):
         self,
         action: Literal["add", "remove", "delete"],
         write: Level,
-        timeout: float,
+        timeout: float | timedelta,
         *,
         payload: bytes = b"",
         amount: int = 0,
@@ -319,7 +320,7 @@ class SharedValue(Generic[T]):
         key, field, kind, item_types = self._name
         self._access.declare(self._name)
         change = ValueChange(key, field, kind, action, payload, amount, self._access.codec.name_of(item_types[0]))
-        await self._access.change(change, write, timeout)
+        await self._access.change(change, write, as_seconds(timeout))
 
 
 def classes_of(item_type: Any) -> tuple[type, ...]:
@@ -340,7 +341,7 @@ class SharedFlag(SharedValue[bool]):
 
     _kind = "flag"
 
-    async def switch(self, on: bool, *, write: Level = "local", timeout: float = TIMEOUT) -> None:
+    async def switch(self, on: bool, *, write: Level = "local", timeout: float | timedelta = TIMEOUT) -> None:
         """Switch the flag on or off."""
         check_flag("on", on)
         await self._change("add" if on else "remove", write, timeout)
@@ -351,7 +352,7 @@ class SharedCounter(SharedValue[int]):
 
     _kind = "counter"
 
-    async def add(self, amount: int = 1, *, write: Level = "local", timeout: float = TIMEOUT) -> None:
+    async def add(self, amount: int = 1, *, write: Level = "local", timeout: float | timedelta = TIMEOUT) -> None:
         """Add a number, which may be negative."""
         if not isinstance(amount, int) or abs(amount) > MAX_AMOUNT:
             refuse("amount", amount, "an integer of at most 48 bits")
@@ -363,7 +364,7 @@ class SharedRegister(SharedValue[T]):
 
     _kind = "register"
 
-    async def set(self, value: T, *, write: Level = "local", timeout: float = TIMEOUT) -> None:
+    async def set(self, value: T, *, write: Level = "local", timeout: float | timedelta = TIMEOUT) -> None:
         """Replace the value."""
         await self._change("add", write, timeout, payload=self._encode("value", value))
 
@@ -376,7 +377,7 @@ class SharedSet(SharedValue[AbstractSet[I]]):
 
     _kind = "set"
 
-    async def add(self, item: I, *, write: Level = "local", timeout: float = TIMEOUT) -> None:
+    async def add(self, item: I, *, write: Level = "local", timeout: float | timedelta = TIMEOUT) -> None:
         """Add an item."""
         payload = self._encode("item", item)
         try:
@@ -385,7 +386,7 @@ class SharedSet(SharedValue[AbstractSet[I]]):
             refuse("item", item, "hashable, as those of Python's sets")
         await self._change("add", write, timeout, payload=payload)
 
-    async def remove(self, item: I, *, write: Level = "local", timeout: float = TIMEOUT) -> None:
+    async def remove(self, item: I, *, write: Level = "local", timeout: float | timedelta = TIMEOUT) -> None:
         """Remove the item that is equal to this one, if it is in the set."""
         await self._change("remove", write, timeout, payload=self._encode("item", item))
 
@@ -447,10 +448,10 @@ class SharedMap(SharedValue[Mapping[str, Any]], _Values):
         super().__init__(access, key)
         _Values.__init__(self, access, key)
 
-    async def remove(self, name: str, *, write: Level = "local", timeout: float = TIMEOUT) -> None:
+    async def remove(self, name: str, *, write: Level = "local", timeout: float | timedelta = TIMEOUT) -> None:
         """Remove ``name`` and its value from the map."""
         check_text("name", name)
-        await self._access.change(ValueChange(self._key, name, "map", "delete"), write, timeout)
+        await self._access.change(ValueChange(self._key, name, "map", "delete"), write, as_seconds(timeout))
 
 
 class SharedData(_Values):

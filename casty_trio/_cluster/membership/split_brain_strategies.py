@@ -25,7 +25,15 @@ from casty_trio._base.failures import describe_error
 from casty_trio._base.interfaces.lease import Lease, check_ttl
 from casty_trio._base.interfaces.member import Member, MemberStatus, by_address
 from casty_trio._base.settings import ClusterSettings
-from casty_trio._base.validation import check_count, check_flag, check_given, check_instance, check_seconds, refuse
+from casty_trio._base.validation import (
+    check_count,
+    check_flag,
+    check_given,
+    check_instance,
+    check_seconds,
+    refuse,
+    store_seconds,
+)
 
 STABLE_AFTER: Final = ((10, 3.0), (20, 5.0), (50, 8.0), (100, 12.0), (1000, 20.0), (math.inf, 30.0))
 """Pairs of a maximum cluster size, and the seconds for which the view has to be unchanged before members are downed."""
@@ -332,6 +340,7 @@ class KeepLease(DowningStrategy):
         if not isinstance(self.acquire, Lease) and not callable(self.acquire):
             refuse("KeepLease.acquire", self.acquire, "a Lease, or an async function of a name")
         check_instance("KeepLease.role", self.role, str)
+        store_seconds(self, "minority_delay")
         check_seconds("KeepLease.minority_delay", self.minority_delay, finite=True)
         if isinstance(self.acquire, Lease):
             reason = f"the other side may request it minority_delay + {LEASE_MARGIN:g} s later"

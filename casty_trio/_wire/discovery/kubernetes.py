@@ -9,6 +9,7 @@ from __future__ import annotations
 import ssl
 from collections.abc import Iterator, Sequence
 from dataclasses import KW_ONLY, dataclass
+from datetime import timedelta
 from email.utils import parsedate_to_datetime
 from functools import partial
 from pathlib import Path
@@ -27,8 +28,8 @@ from casty_trio._base.validation import (
     check_fields,
     check_instance,
     check_port,
-    check_seconds,
     import_extra,
+    to_seconds,
 )
 from casty_trio._wire.discovery.lookups import DEFAULT_PORT, OptionalEnv
 
@@ -130,10 +131,9 @@ class KubernetesApi:
         env: the environment variables, and the threads that read files.
     """
 
-    def __init__(self, account: str, timeout: float, env: Env) -> None:
+    def __init__(self, account: str, timeout: float | timedelta, env: Env) -> None:
         check_instance("account", account, str)
-        check_seconds("timeout", timeout, positive=True, finite=True)
-        self._timeout = timeout
+        self._timeout = to_seconds("timeout", timeout, positive=True, finite=True)
         self._env = env
         self._account = Path(account)
         (self._httpx,) = import_extra("kubernetes", "httpx")
@@ -218,7 +218,7 @@ class Kubernetes:
     resource: Literal["endpointslices", "endpoints"] = "endpointslices"
     ready_only: Flag = True
     account: str = ACCOUNT
-    timeout: float = 5.0
+    timeout: float | timedelta = 5.0
     env: OptionalEnv = None
 
     def __post_init__(self) -> None:
