@@ -381,9 +381,9 @@ class Inspector:
         return requests.unpack(await self._send(request), result)
 
 
-async def check_session(inspector: Inspector, key: str, *, ends: bool = False) -> bool:
-    """Return whether a session of the dashboard has ended. With ``ends``, end it for the whole cluster first."""
-    return await inspector._ask(requests.CheckSession(key, ends), bool)  # pyright: ignore[reportPrivateUsage] # no part of the API
+async def check_session(inspector: Inspector, session: requests.CheckSession) -> bool:
+    """Return whether a session of the dashboard has ended. With ``session.ends``, end it for the whole cluster first."""
+    return await inspector._ask(session, bool)  # pyright: ignore[reportPrivateUsage] # no part of the API
 
 
 async def record_form(inspector: Inspector, key: str, state: requests.FormState, *, needs_store: bool) -> str:

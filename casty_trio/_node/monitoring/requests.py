@@ -125,9 +125,13 @@ class GetSchedules(_Request, frozen=True):
 
 
 class CheckSession(_Request, frozen=True):
-    """Asks whether a session of the dashboard has ended. With ``ends``, it ends the session first."""
+    """Asks whether a session of the dashboard has ended. With ``ends``, it ends the session first.
+
+    ``started`` is the time of its login.
+    """
 
     key: RandomKey
+    started: float
     ends: bool = False
 
 

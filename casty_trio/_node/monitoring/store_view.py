@@ -23,7 +23,7 @@ from casty_trio._base.failure_guards import catch_failures
 from casty_trio._base.failures import describe_error, shortened
 from casty_trio._durable.entities.gateway import EntityGateway
 from casty_trio._durable.shared_data import storage
-from casty_trio._node.monitoring.dashboard_records import read_entry, write_entry
+from casty_trio._node.monitoring.dashboard_records import DashboardRecords
 from casty_trio._node.monitoring.inspector_results import (
     EntityDetail,
     EventDetail,
@@ -34,7 +34,7 @@ from casty_trio._node.monitoring.inspector_results import (
     StoredType,
     Workflows,
 )
-from casty_trio._node.monitoring.requests import FormState, GetFailedMessages, GetSchedules, GetWorkflows
+from casty_trio._node.monitoring.requests import CheckSession, FormState, GetFailedMessages, GetSchedules, GetWorkflows
 from casty_trio._node.monitoring.stored_jobs import JobCounts, StoredJobs
 from casty_trio._node.monitoring.stored_values import MAX_STATE_LENGTH, bounded_value, message_detail
 from casty_trio._node.monitoring.stored_workflows import StoredWorkflows
@@ -70,10 +70,11 @@ STATE_PAGE: Final = 2_000
 class StoreView:
     """Reads the store for an `Inspector`, with timeouts. A read reports its failure in ``store_error`` of its result."""
 
-    def __init__(self, store: StateStore, nursery: ServiceNursery, gateway: EntityGateway) -> None:
+    def __init__(self, store: StateStore, nursery: ServiceNursery, gateway: EntityGateway, env: Env) -> None:
         self._store = store
         self._workflows = StoredWorkflows(store.runs)
         self._jobs = StoredJobs(store, gateway)
+        self._records = DashboardRecords(store, env)
         self._nursery = nursery
         self._count: _Count | None = None
         self._last_count: _Count | None = None
@@ -190,13 +191,17 @@ class StoreView:
         if not await self._within(CHANGE_TIMEOUT, partial(self._store.resolve, number, retry=retry)):
             raise RequestRefusedError(f"the store has no message {number} that has failed or is set aside")
 
-    async def read_entry(self, row: str, key: str) -> FormState:
-        """Read the state of a logout or a form. A failure raises `StoreUnavailableError`."""
-        return await self._within(READ_TIMEOUT, partial(read_entry, self._store, row, key))
+    async def has_session_ended(self, session: CheckSession) -> bool:
+        """Look for a logout from the dashboard. A failure raises `StoreUnavailableError`."""
+        return await self._within(READ_TIMEOUT, partial(self._records.has_ended, session))
 
-    async def write_entry(self, env: Env, row: str, key: str, state: FormState) -> FormState:
-        """Set the state of a logout or a form, and return the previous one. A failure raises `StoreUnavailableError`."""
-        return await self._within(RECORD_TIMEOUT, partial(write_entry, self._store, env, row, key, state))
+    async def write_logout(self, key: str) -> None:
+        """Store a logout from the dashboard. A failure raises `StoreUnavailableError`."""
+        await self._within(RECORD_TIMEOUT, partial(self._records.write_logout, key))
+
+    async def write_form(self, key: str, state: FormState) -> FormState:
+        """Set the state of a form, and return the previous one. A failure raises `StoreUnavailableError`."""
+        return await self._within(RECORD_TIMEOUT, partial(self._records.write_form, key, state))
 
     async def _within(self, timeout: float, call: Callable[[], Awaitable[T]]) -> T:
         """Return the result of a call to the store. Raises a `StoreUnavailableError` if it fails or exceeds the timeout."""

@@ -23,8 +23,9 @@ from starlette.responses import HTMLResponse, PlainTextResponse, RedirectRespons
 
 from casty_trio._base.env import RealEnv
 from casty_trio._base.refs.address import format_address
-from casty_trio._node.monitoring.dashboard_records import Entries, remember
+from casty_trio._node.monitoring.dashboard_records import Logouts, has_ended, remember_logout
 from casty_trio._node.monitoring.inspector import check_session
+from casty_trio._node.monitoring.requests import CheckSession
 from casty_trio.errors import CastyError
 from casty_trio.web._admin.context import HAS_SESSION, UNCHECKED_SESSION, Admin, base_path
 from casty_trio.web._admin.cross_site_requests import READING, is_from_other_site
@@ -100,7 +101,7 @@ class Login:
         self._tokens = tokens
         self._hint = GENERATED_HINT if tokens.are_generated else GIVEN_HINT
         self._env = RealEnv()
-        self._logouts: Entries = {}  # they also count while there is no system
+        self._logouts: Logouts = {}  # they also count while there is no system
 
     async def intercept(self, request: HTTPConnection) -> Response | None:
         """Authenticate a request. Returns None if it may pass, because it has the token in a header or a valid cookie.
@@ -139,13 +140,13 @@ class Login:
         """End the session in all processes of the cluster, delete its cookie, and lead to the login page."""
         if is_from_other_site(request):
             raise HTTPException(403, OTHER_SITE)
-        system = self._admin.find_system(request)
         response: Response = RedirectResponse("./", 303)
-        for session in self._sessions(request):
-            remember(self._logouts, session, "done")
+        for session in self._sessions(request, ends=True):
+            remember_logout(self._logouts, session.key, self._env.wall_time())
             try:
-                if system is not None:
-                    await check_session(system.inspector, session, ends=True)
+                if (system := self._admin.find_system(request)) is None:
+                    raise CastyError("this server has no node or client at the moment")
+                await check_session(system.inspector, session)
             except CastyError as error:
                 response = self._page(request, "/", escape(LOGOUT_IN_DOUBT.format(error)))
         for key in self._keys(request):
@@ -155,17 +156,17 @@ class Login:
     def _keys(self, request: HTTPConnection) -> list[bytes]:
         return [_digest(token) for token in self._tokens.valid(self._admin.find_system(request))]
 
-    def _sessions(self, request: HTTPConnection) -> Iterator[str]:
+    def _sessions(self, request: HTTPConnection, *, ends: bool = False) -> Iterator[CheckSession]:
         """Yield the sessions of the cookies that are signed and have not expired. Each token may have one."""
         for key in self._keys(request):
             session, _, signature = request.cookies.get(_cookie_name(key), "").partition(".")
             is_signed = hmac.compare_digest(signature.encode(), _sign(key, session).encode())
-            if is_signed and int(session.partition("-")[0]) > self._env.wall_time():
-                yield session
+            if is_signed and (expiry := int(session.partition("-")[0])) > self._env.wall_time():
+                yield CheckSession(session, expiry - SESSION_SECONDS, ends)
 
     async def _has_session(self, request: HTTPConnection) -> bool:
         session = next(self._sessions(request), None)
-        if session is None or session in self._logouts:
+        if session is None or has_ended(self._logouts, session):
             return False
         system = self._admin.find_system(request)
         try:

@@ -2,13 +2,15 @@
 
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import anyio
 import httpx
 import pytest
 
 from casty_trio import ClusteredActorSystem, Workflow
-from casty_trio.testing import TestSystem
+from casty_trio.testing import Simulation, TestSystem
+from tests.cluster.membership.simulated_clusters import cluster, run
 from tests.web.dashboard.test_incidents import no_database
 from tests.web.dashboard.test_pages import browser, dashboard, export, words
 from tests.web.test_arguments_of_actions import busy_office, facts, forms
@@ -63,6 +65,25 @@ async def test_form_leads_back_with_one_notice_and_a_repetition_changes_nothing(
         before = await facts(system)
         assert notice in words(await http.post(address, data=fields))
         assert await facts(system) == before
+
+
+@virtual_time
+async def test_concurrent_forms_do_not_displace_each_other_in_a_slow_store(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with busy_office() as (system, http):
+        commit = system.store.commit
+
+        async def commit_slowly(commits: Any) -> Any:
+            await anyio.sleep(0.05)
+            return await commit(commits)
+
+        async def send(once: int) -> None:
+            response = await http.post("pause-queue?name=mail", data={"once": once}, follow_redirects=False)
+            assert response.status_code == 303
+
+        monkeypatch.setattr(system.store, "commit", commit_slowly)
+        async with anyio.create_task_group() as clicks:
+            for once in range(20):
+                clicks.start_soon(send, once)
 
 
 @virtual_time
@@ -126,6 +147,18 @@ async def test_last_member_is_not_removed_also_while_the_store_is_away(action: s
         address, fields = await form_of(http, "", action)
         monkeypatch.setattr(system.store, "read", no_database)
         assert "no other member could take over" in words(await http.post(address, data=fields), 400)
+
+
+def test_member_that_is_down_does_not_count_as_another_member() -> None:
+    async def scenario(sim: Simulation) -> None:
+        async with cluster(sim, "n1", "n2") as nodes:
+            await nodes.form("n1", "n2")
+            nodes.split(["n1"], ["n2"])
+            async with browser(nodes.systems["n1"], actions=True) as http:
+                await http.post("down?node=n2", follow_redirects=False)
+                assert "no other member could take over" in words(await http.post("down?node=n1"), 400)
+
+    run(scenario)
 
 
 @virtual_time

@@ -3,6 +3,7 @@
 import anyio
 import pytest
 
+from casty_trio import Actor, Behaviors, kept
 from casty_trio.testing import Simulation
 from tests.cluster.membership.simulated_clusters import cluster, run
 from tests.web.dashboard.program import Note
@@ -47,6 +48,32 @@ async def test_store_that_cannot_be_read_is_not_shown_as_empty_or_healthy(monkey
         assert "The store cannot be read" in words(await http.get(""))
         assert "Store Unreadable" in words(await http.get("store"))
         assert "The store cannot be read" in words(await http.get("search?q=order-17"))
+
+
+class Visits(Actor):
+    count = kept(int)
+
+    async def add(self, stops: bool) -> None:
+        self.count += 7
+        if stops:
+            self.ctx.passivate()
+
+
+@pytest.mark.parametrize(
+    ("stops", "status", "in_outage"), [(False, "Idle", "int 7"), (True, "Not running", "Cannot be read")]
+)
+async def test_kept_value_is_shown_unless_it_cannot_be_read(
+    stops: bool, status: str, in_outage: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with dashboard() as (system, http):
+        system.spawn(Behaviors.sharded(Visits))
+        await system.proxy(Visits, "ann").add(stops)
+        await system.settle()
+        text = words(await http.get("entity?type=Visits&id=ann"))
+        assert f"ann {status}" in text
+        assert "State int 7" in text
+        monkeypatch.setattr(system.store, "read", no_database)
+        assert f"State {in_outage}" in words(await http.get("entity?type=Visits&id=ann"))
 
 
 async def test_id_that_has_never_existed_has_no_node_and_no_shard() -> None:

@@ -1,11 +1,15 @@
 """Logging in to the dashboard, and out of it."""
 
+import time
+from collections.abc import Callable
 from pathlib import Path
 
 import httpx
 import pytest
 
 from casty_trio import ClusterClient, ClusteredActorSystem, web
+from casty_trio._base.env import RealEnv
+from casty_trio._node.monitoring import dashboard_records
 from casty_trio.settings import AccessSettings
 from casty_trio.testing import Simulation, TestSystem
 from tests.cluster.membership.simulated_clusters import cluster, run
@@ -16,7 +20,9 @@ from tests.web.test_admin_app import TOKEN, connect
 pytestmark = pytest.mark.anyio
 
 
-def worker(system: ClusteredActorSystem | ClusterClient, cookies: httpx.Cookies | None = None) -> httpx.AsyncClient:
+def worker(
+    system: ClusteredActorSystem | ClusterClient | Callable[[], None], cookies: httpx.Cookies | None = None
+) -> httpx.AsyncClient:
     """A browser at a new app, which shares no memory with the others."""
     http = connect(web.admin_app(system, token=TOKEN, actions=True))
     http.follow_redirects = True
@@ -50,6 +56,24 @@ async def test_logout_ends_the_session_on_all_nodes_and_clients_and_after_a_rest
         assert [await opens(each, ended) for each in (first, second, client)] == [False] * 3
     async with ClusteredActorSystem("shop", store=store) as restarted:
         assert [await opens(restarted, each) for each in (ended, other)] == [False, True]
+
+
+@pytest.mark.parametrize("has_store", [True, False])
+async def test_logout_counts_after_later_ones_have_displaced_it(
+    has_store: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(dashboard_records, "MAX_ENTRIES", 2)
+    async with ClusteredActorSystem("shop", store=tmp_path / "db" if has_store else None) as system:
+        ended = [await log_in(system) for _ in range(3)]
+        for cookies in reversed(ended):
+            await worker(system, cookies).post("/logout")
+        monkeypatch.setattr(RealEnv, "wall_time", lambda _: time.time() + 1)
+        assert [await opens(system, each) for each in (*ended, await log_in(system))] == [False, False, False, True]
+
+
+async def test_logout_without_a_system_says_that_it_is_not_stored(entity_system: TestSystem) -> None:
+    http = worker(lambda: None, await log_in(entity_system))
+    assert "the logout could not be stored" in words(await http.post("/logout"), 401)
 
 
 async def test_logout_counts_on_a_drained_node(tmp_path: Path) -> None:
