@@ -18,7 +18,7 @@ from typing import Final, TypeAlias
 
 from casty_trio._stores.bulk_access import BulkAccess, Row, open_bulk_access
 from casty_trio._stores.layout import check_layout, refuse_newer_layout
-from casty_trio._stores.sqlite.store import MEMORY, MIGRATIONS, Database
+from casty_trio._stores.sqlite.database import MEMORY, MIGRATIONS, Database
 from casty_trio._stores.state_store import StateStore
 from casty_trio._stores.system_records import SERVED_TYPES
 from casty_trio.errors import SettingsError

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import closing
 from typing import Final, NamedTuple
 
-from casty_trio._stores.sqlite.store import OUTBOX_TABLE
+from casty_trio._stores.sqlite.database import OUTBOX_TABLE
 from casty_trio.django._database import connection, execute, fetch, is_test_database, store, table
 from casty_trio.django._framework import asgiref, model_signals
 from casty_trio.sql._drivers import Row

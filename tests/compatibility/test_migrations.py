@@ -10,8 +10,8 @@ import pytest
 
 import casty_trio
 from casty_trio._stores.layout import Compatible
-from casty_trio._stores.postgres import store as postgres_store
-from casty_trio._stores.sqlite import store as sqlite_store
+from casty_trio._stores.postgres import state_sql as postgres_state_sql
+from casty_trio._stores.sqlite import database as sqlite_database
 
 RELEASED = {"sqlite": ["810e545d683ba3f4"], "postgres": ["845badca1f74a679"]}
 """The hash of each migration. Append to the lists, but never change the hash of a published one."""
@@ -19,13 +19,13 @@ RELEASED = {"sqlite": ["810e545d683ba3f4"], "postgres": ["845badca1f74a679"]}
 
 @pytest.mark.parametrize("database", RELEASED)
 def test_released_migrations_are_unchanged(database: str) -> None:
-    migrations = sqlite_store.MIGRATIONS if database == "sqlite" else postgres_store.MIGRATIONS
+    migrations = sqlite_database.MIGRATIONS if database == "sqlite" else postgres_state_sql.MIGRATIONS
     hashes = [sha256(repr(each).encode()).hexdigest()[:16] for each in migrations]
     assert hashes == RELEASED[database], "existing stores would never get this change: add a migration, and its hash"
 
 
 def test_both_stores_have_the_same_layouts() -> None:
-    for in_sqlite, in_postgres in zip(sqlite_store.MIGRATIONS, postgres_store.MIGRATIONS, strict=True):
+    for in_sqlite, in_postgres in zip(sqlite_database.MIGRATIONS, postgres_state_sql.MIGRATIONS, strict=True):
         assert isinstance(in_sqlite, Compatible) == isinstance(in_postgres, Compatible)
 
 

@@ -25,7 +25,7 @@ from casty_trio._durable.engine import store_calls
 from casty_trio._durable.engine.store_calls import BATCH
 from casty_trio._stores.records import StoredMessage
 from casty_trio._stores.sql_store import MAX_MOVED_BYTES, POSTED_COLUMNS, SqlStore, posted_row
-from casty_trio._stores.sqlite import store as sqlite_store
+from casty_trio._stores.sqlite import database as sqlite_database
 from casty_trio._stores.store_urls import parse_store
 from casty_trio.errors import StoreUnavailableError
 from casty_trio.settings import TraceSettings
@@ -354,7 +354,7 @@ async def test_log_and_errors_name_an_open_transaction_that_stalls_sqlite(
 
 
 async def test_commit_that_gives_up_names_the_open_transaction(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sqlite_store, "BUSY_TIMEOUT", 0.01)
+    monkeypatch.setattr(sqlite_database, "BUSY_TIMEOUT", 0.01)
     async with opened(path := str(tmp_path / "app.db")) as store:
         with session(path) as connection:
             insert(connection, letters(b"1"))

@@ -10,7 +10,7 @@ import pytest
 
 from casty_trio._stores.layout import Compatible
 from casty_trio._stores.postgres import store as postgres_store
-from casty_trio._stores.sqlite import store as sqlite_store
+from casty_trio._stores.sqlite import database as sqlite_database, store as sqlite_store
 from tests.stores.postgres import query
 
 
@@ -23,7 +23,7 @@ def run_sql(location: str, script: str) -> list[tuple[Any, ...]]:
 
 def add_migration(monkeypatch: pytest.MonkeyPatch, *statements: str, compatible: bool = False) -> None:
     """Turn this program into a later version."""
-    for module, sql in ((sqlite_store, statements), (postgres_store, ";".join(statements))):
+    for module, sql in ((sqlite_store, statements), (sqlite_database, statements), (postgres_store, ";".join(statements))):
         monkeypatch.setattr(module, "MIGRATIONS", (*module.MIGRATIONS, Compatible(sql) if compatible else sql))
 
 

@@ -21,8 +21,8 @@ from casty_trio._stores import sql_store
 from casty_trio._stores.postgres.store import DELETE
 from casty_trio._stores.records import FailedMessage, StateClaim, StateCommit, StoredEvent, StoredMessage, StoredState
 from casty_trio._stores.sql_store import SqlStore
-from casty_trio._stores.sqlite import store as sqlite_store
-from casty_trio._stores.sqlite.store import Database
+from casty_trio._stores.sqlite import database as sqlite_database
+from casty_trio._stores.sqlite.database import Database
 from casty_trio._stores.state_index import StatePage, StateQuery, UnindexedState, entries
 from casty_trio.errors import SettingsError
 from casty_trio.stores import MemoryStore, PostgresStore, SqliteStore
@@ -165,8 +165,8 @@ async def test_store_whose_readers_miss_events_violates_the_contract() -> None:
 async def test_store_that_ignores_case_violates_the_contract(
     column: str, rule: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    tables = [statement.replace(column, f"{column[:-1]} COLLATE NOCASE,") for statement in sqlite_store.TABLES]
-    monkeypatch.setattr(sqlite_store, "MIGRATIONS", [tables])
+    tables = [statement.replace(column, f"{column[:-1]} COLLATE NOCASE,") for statement in sqlite_database.TABLES]
+    monkeypatch.setattr(sqlite_database, "MIGRATIONS", [tables])
     store = MemoryStore()
     with pytest.raises(AssertionError, match=rule):
         await check_state_store(lambda: store)

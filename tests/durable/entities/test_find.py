@@ -20,7 +20,7 @@ import pytest
 from casty_trio import ApplicationError, ClusterClient, ClusteredActorSystem, Entity, message
 from casty_trio._durable.entities.find import FindQuery
 from casty_trio._stores.records import StateClaim, StateCommit
-from casty_trio._stores.sqlite.store import Database
+from casty_trio._stores.sqlite.database import Database
 from casty_trio._stores.state_index import StatePage, StateQuery
 from casty_trio.errors import (
     AskTimeoutError,

@@ -23,7 +23,7 @@ from types import FrameType
 from typing import TypeVar
 
 from casty_trio import Actor, ActorRef, Behaviors, ClusterClient, ClusteredActorSystem, Queue, Workflow, job, step
-from casty_trio._stores.sqlite.store import Database
+from casty_trio._stores.sqlite.database import Database
 from casty_trio.stores import MemoryStore
 from casty_trio.testing import Simulation, simulate
 from tests.tools.bench.programs import calls_casty_trio, counting, workflows

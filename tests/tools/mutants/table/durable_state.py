@@ -281,7 +281,7 @@ MUTANTS = [
         "D15-revisions",
         "a new row starts with the first revision again",
         "durable/engine/test_cleanup.py::test_revisions_never_repeat",
-        ("_remove_empty", "max(removed.values())", "0"),
+        ("remove_empty_rows", "max(removed.values())", "0"),
     ),
     mutant(
         "D16",

@@ -205,7 +205,7 @@ MUTANTS = [
         "the rows of the outbox are delivered again and again",
         "sql/test_moving_rows.py::test_call_arrives_once_and_within_a_second",
         (
-            "_move_outbox",
+            "move_outbox_rows",
             "database.execute('DELETE FROM casty_outbox WHERE channel <> 0 AND position <= ?', (last,))",
             "pass",
         ),
