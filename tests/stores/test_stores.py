@@ -18,7 +18,7 @@ from trio.testing import MockClock
 
 from casty_trio._base.errors import StoreLayoutError
 from casty_trio._stores import sql_store
-from casty_trio._stores.postgres.store import DELETE
+from casty_trio._stores.postgres.state_sql import DELETE
 from casty_trio._stores.records import FailedMessage, StateClaim, StateCommit, StoredEvent, StoredMessage, StoredState
 from casty_trio._stores.sql_store import SqlStore
 from casty_trio._stores.sqlite import database as sqlite_database
