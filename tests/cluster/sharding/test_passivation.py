@@ -23,7 +23,7 @@ from casty_trio import (
     ShardEnvelope,
 )
 from casty_trio._base.errors import SelfAskError
-from casty_trio._cluster.sharding.entities.local_entities import HostedEntity
+from casty_trio._cluster.sharding.entities.hosted_entity import HostedEntity
 from casty_trio.errors import AskError, AskTimeoutError, UsageError
 from casty_trio.events import DeadLetter, Lagged
 from casty_trio.settings import EntitySettings

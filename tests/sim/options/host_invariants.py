@@ -10,7 +10,7 @@ from typing import Any, Final
 import trio
 
 from casty_trio._base.interfaces.events import StateRecovered
-from casty_trio._cluster.sharding.entities.local_entities import HostedEntity
+from casty_trio._cluster.sharding.entities.hosted_entity import HostedEntity
 from casty_trio._cluster.singletons.singleton import SingletonInstance
 from casty_trio.cluster import RendezvousHash, ShardHost
 from casty_trio.errors import HandlerTimeoutError

@@ -1,0 +1,555 @@
+"""The actor of one entity, and the `PausedEntity` that keeps its messages while it stops.
+
+`local_entities` has the table of their states.
+"""
+
+from __future__ import annotations
+
+import math
+import sys
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from casty_trio._actors.base_runtime import ENDLESS_WORK_ADVICE
+from casty_trio._actors.behaviors.behavior import STOPPED, Daemons
+from casty_trio._actors.cell import ActorCell
+from casty_trio._actors.context import Context, run_loop_behavior
+from casty_trio._actors.dispatch import is_work
+from casty_trio._actors.hosting.hosted_actor import HostedActor
+from casty_trio._actors.hosting.open_work import started_tasks
+from casty_trio._actors.mailbox.items import START_AGAIN, MessagesWaiting, PipedResult, StopAfterQueue
+from casty_trio._actors.refs import AdaptedMessage, AskedMessage
+from casty_trio._actors.reply_slot import ReplySlot
+from casty_trio._base.event_loop import current_time
+from casty_trio._base.held_calls import hold
+from casty_trio._base.interfaces.context import Behavior
+from casty_trio._base.interfaces.member import MemberStatus
+from casty_trio._base.refs.entity import EntityInfo
+from casty_trio._base.refs.ref import ActorRef
+from casty_trio._cluster.sharding.entities.mailbox import EntityActorRef, EntityMailbox
+from casty_trio._cluster.sharding.held_messages import (
+    EntityMessage,
+    content_of,
+    mailbox_item,
+)
+from casty_trio._wire.serialization.encoded_message import EncodedMessage
+from casty_trio.errors import (
+    ActorStoppedError,
+    AskError,
+    AskTimeoutError,
+    DecodeError,
+    HandlerTimeoutError,
+    OutcomeUnknownError,
+    StaleOwnerError,
+    StoreUnavailableError,
+    UnknownActorError,
+)
+
+if TYPE_CHECKING:
+    from casty_trio._cluster.sharding.entities.local_entities import EntityChildren
+
+
+T = TypeVar("T")
+
+NO_REPLY: Final = (ActorStoppedError, AskTimeoutError, HandlerTimeoutError, OutcomeUnknownError, StoreUnavailableError)
+"""The failures of a method whose nested call gets no reply."""
+
+
+class HostedEntityContext(Context[Any]):
+    """The context of an entity's handler. `self` is the ref by type and id, which stays valid when the entity moves."""
+
+    __slots__ = ("_entity",)
+
+    def __init__(self, entity: HostedEntity, cell: ActorCell[Any]) -> None:
+        super().__init__(cell)
+        self._entity = entity
+
+    @property
+    def self(self) -> ActorRef[Any]:
+        return self._entity.entities.entity_ref(self._entity.entity_id)
+
+    @property
+    def entity_info(self) -> EntityInfo:
+        own = self._entity
+        # A caller on this node may pass a subclass of `str`, such as an enum. From other nodes, the id arrives as a plain
+        # string, and the program must see the same in both cases. `str()` would return the name of an enum's member.
+        entity_id = str.__str__(own.entity_id)
+        return EntityInfo(own.entities.router.shard_type, entity_id, own.shard, own.fencing_token, own.cluster)
+
+    def passivate(self) -> None:
+        cell = self._cell
+        entity = self._entity
+        request = self._entity.planned_stop
+        cell.runtime.check_thread()
+
+        got_stop_message = request is not None and request.end_limit is not None
+        handles_it = request is not None and cell.current.message is request.message
+        if got_stop_message and (handles_it or not entity.work.exists()):  # queued messages do not count
+            # The same as returning `stopped()`, which a durable handler cannot return together with a new state.
+            if not hold(cell.signal, STOPPED):
+                cell.signal(STOPPED)
+            return
+
+        if hold(self.passivate):
+            return
+        entity.entities.passivate(entity)
+        if entity.paused is not None:
+            entity.paused.requested = True
+
+
+class HostedEntity(HostedActor):
+    """The current actor of one entity.
+
+    Attributes:
+        entities: the entities of the same type on this node.
+        paused: takes the entity's messages while the actor stops; None otherwise.
+        cancelled: whether the actor's task was cancelled.
+        last_idle_check: the number of its messages, and for how many checks of the `Passivator` it has been the same.
+    """
+
+    __slots__ = (
+        "_in_use_at",
+        "_lost_changes",
+        "cancelled",
+        "cluster",
+        "entities",
+        "entity_id",
+        "fencing_token",
+        "last_idle_check",
+        "mailbox",
+        "paused",
+        "ref",
+        "shard",
+    )
+
+    def __init__(self, entities: EntityChildren, entity_id: str, name: str, shard: int) -> None:
+        sharded = entities.behavior
+        cluster = entities.node.cluster
+        self.entities: EntityChildren = entities
+        self.entity_id: str = entity_id
+        self.shard: int = shard
+        self.fencing_token: tuple[int, int] = entities.router.assignments.fencing_token(shard)
+        self.cluster: int = cluster.state.cluster
+        self.paused: PausedEntity | None = None
+        self.cancelled: bool = False
+        self.last_idle_check: tuple[int, float] | None = None
+        self._lost_changes = False
+        self._in_use_at = -math.inf  # when `has_open_work` has last found messages that may cancel the stop
+        self.mailbox: EntityMailbox = EntityMailbox(self, entities.mailbox, has_burst=sharded.mailbox is None)
+        cell = ActorCell(
+            cluster.runtime,
+            entities,
+            name,
+            entities.initial,
+            self.mailbox,
+            self,
+            EntityActorRef,
+            partial(HostedEntityContext, self),
+            run_loop_behavior,
+        )
+        self.ref: EntityActorRef = cell.ref
+        super().__init__(cell, cluster)
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether the actor has ended with a failure, or because its changes could not be stored."""
+        return self._lost_changes or self.cell.last_failure is not None
+
+    def take_result(self, message: object) -> None:
+        """Queue a message from one of the entity's own tasks or children.
+
+        Unlike other messages, it is handled even while the shard prepares to move, because the move waits for that work.
+        """
+        if self.deferred is None:
+            self.ref.tell(message)
+        else:
+            self.mailbox.put(PipedResult(message))
+
+    def has_unfinished_messages(self) -> bool:
+        """Whether messages wait in the entity's mailbox or stash, or at its children. Such an entity is not idle.
+
+        This also discards stashed asks whose callers have given up.
+        """
+        stash = self.cell.extras.used_stash
+        if stash:
+            stash.discard_ended_asks()
+        return bool(self.has_queued_messages or stash or self.deferred) or self.work.has_busy_children
+
+    @property
+    def must_stay(self) -> bool:
+        """Whether the entity is remembered, and works without messages. A passivation would end that work for good."""
+        if self.entities.remembering is None:
+            return False
+        timers = self.cell.extras.used_timers
+        children = self.cell.children
+        running_object = self.cell.extras.running_object
+        return (
+            (timers is not None and bool(timers.running))
+            or (running_object is not None and running_object.has_resources)  # they may have tasks
+            or (children is not None and not children.is_empty)
+            or self.cell.behavior.task is not None
+        )
+
+    def blocks_sender(self) -> bool:
+        return self.mailbox.has_urgent_query
+
+    def take_oldest_kept(self) -> list[object]:
+        return [] if self.paused is None else self.paused.take_oldest()
+
+    # --- The planned stop ---------------------------------------------------------------------------------------------
+
+    @property
+    def may_stay(self) -> bool:
+        return self.paused is not None and self.paused.can_continue and not self.paused.requested
+
+    @property
+    def may_skip_restart(self) -> bool:
+        # Only a running actor can handle a stop message, which may save data that has outlasted the failure.
+        if self.entities.behavior.stop_message is not None:
+            return False
+        # ``post_stop`` may save data that a failed handler has left half changed, and that a restart would load again. An
+        # actor that has never completed a start has handled nothing.
+        if self.cell.completed_starts and any(hooks.post_stop for hooks in self.cell.behavior.blueprint.hooks):
+            return False
+        return not (self.work.exists() or any(map(_is_result, self.cell.mailbox.items)))
+
+    def skip_restart_for_move(self) -> None:
+        """Stop this actor, which waits for its restart, if its shard is draining and `may_skip_restart` allows it (S2).
+
+        The other entities of the shard have stopped, so their callers would wait for the whole back-off.
+        """
+        if not (self.entities.is_draining(self.shard) and self.may_skip_restart):
+            return
+        assert self.paused is not None  # its shard is draining
+
+        # As after a planned stop, the clean-ups get extra time, and a remembered entity comes back if the move is cancelled.
+        self.paused.shard_stays = not self.paused.requested
+        self.allow_extra_time()
+        self.cell.stop(self.cell.runtime.settings.grace)
+
+    def has_open_work(self, waited: float) -> bool:
+        """Whether this actor, which was asked to stop ``waited`` seconds ago, still has work that delays its stop.
+
+        Pending replies count as work. Tasks and busy children count for a limited time.
+
+        In an automatic passivation, queued and stashed messages count, too. The time limit for tasks and children starts
+        again whenever this method finds such messages.
+        """
+        now = current_time()
+        if self.may_stay and self.has_unfinished_messages():
+            self._in_use_at = now
+            return True
+        return self.work.exists(min(waited, now - self._in_use_at))
+
+    def waits_longer(self, request: StopAfterQueue, waited: float) -> bool:
+        """Whether the actor must keep running, although it was asked to stop ``waited`` seconds ago.
+
+        The actor calls this when it takes ``request`` from its mailbox, and then regularly while it has open work.
+
+        This call may cancel a passivation. `EntityChildren.resume` cancels it without asking why the actor stops.
+        `EntityChildren.use_again` checks that first: after ``ctx.passivate()``, the actor may have saved its state already,
+        so a later change would be lost. That actor gets new messages only if an open ask or a running call may need them.
+        It then passivates again.
+        """
+        # Suppose a remembered entity was chosen for automatic passivation, and then its setup or one of its last messages
+        # has started a timer, a task or a child. The passivation would end that work for good, so the entity stays.
+        if self.paused is not None and self.may_stay and self.must_stay:
+            self.entities.resume(self.paused)
+            return True
+
+        waits = super().waits_longer(request, waited)
+        self._warn_about_endless_pipes(waited)
+
+        # Suppose the entity has called `ctx.passivate()` before it has replied to an ask, and a new message has arrived. A
+        # queued timer, a commit or a running handler may still send the reply to the asker. Then the entity does not need
+        # the new message, which should wait for the next actor. So we offer the message only when the entity is idle, or
+        # when there is no later check (`not waits`). An automatic passivation gives way to any message, so it need not wait.
+        cell = self.cell
+        is_idle = not (self.mailbox.items or cell.extras.is_storing) and cell.busy_since is None
+        if self.paused is not None and self.paused.has_messages and (is_idle or not waits or not self.paused.requested):
+            self.entities.use_again(self.paused)
+
+        # `use_again` sets `paused` to None if it has cancelled the passivation.
+        return waits or self.paused is None
+
+    def _warn_about_endless_pipes(self, waited: float) -> None:
+        """Warn if the entity still starts pipes long after ``ctx.passivate()``. No time limit would end that wait."""
+        overdue = waited - self.cell.runtime.all_settings.entities.stop_timeout
+        is_requested = self.paused is not None and self.paused.requested
+        if (
+            overdue > 0
+            and is_requested
+            and any(task.started_at > current_time() - overdue for task in started_tasks(self.cell))
+        ):
+            text = "ctx.passivate() still waits after EntitySettings.stop_timeout, because %s. %s"
+            key = "endless pipes", self.entities.path
+            self.entities.node.throttled_log.warning(key, text, self.work.describe(), ENDLESS_WORK_ADVICE)
+
+    @property
+    def stop_setting(self) -> str:
+        if self.mailbox.losses is not None:  # no other node takes the entity, so only its tasks get the time of a move
+            return "ShardingSettings.leave_timeout for tasks, and ActorSettings.grace for other work"
+        is_passivated = self.paused is not None and self.paused.can_continue
+        return "EntitySettings.stop_timeout" if is_passivated else "ShardingSettings.leave_timeout"
+
+    def on_ignored_stop(self) -> None:
+        name = self.entities.router.shard_type
+        text = "entities of %r do not stop soon after their stop message: have them return stopped() when they get it"
+        self.entities.node.throttled_log.warning(("ignored stop", name), text, name)
+
+    def stop_without_store(self, abandon: Callable[[HostedActor], None]) -> None:
+        assert self.paused is not None  # its shard is draining
+        later, self.paused.unhandled = self.paused.unhandled, []
+        super().stop_without_store(abandon)
+        self.paused.unhandled += later
+
+    # --- The policy ---------------------------------------------------------------------------------------------------
+
+    @property
+    def handler_timeout(self) -> float:
+        return self.entities.behavior.handler_timeout
+
+    async def load(self, load_state: Callable[[], Awaitable[Behavior[Any]]]) -> Behavior[Any]:
+        self.entities.has_durable = True
+        self.entities.node.add_durable_type(self.entities.router.shard_type)
+        if self.cell.is_durable:  # a restart claims nothing
+            return await load_state()
+        return await self.claim(load_state)
+
+    async def claim(self, claim_row: Callable[[], Awaitable[T]]) -> T:
+        """Claim the row under the shard's fencing token, and retry with a higher token if the store refuses it."""
+
+        async def attempt(token: tuple[int, int]) -> T:
+            self.fencing_token = token
+            return await claim_row()
+
+        self.entities.loads_rows = True
+        return await self.entities.router.claim(self.shard, self.fencing_token, attempt)
+
+    def end_unused(self) -> bool:
+        queued = self.mailbox.items
+        is_only_woken = bool(queued) and all(type(item) is MessagesWaiting and not item.only_start for item in queued)
+        if not is_only_woken or self.paused is not None or self.entities.remembering is not None:
+            return False
+        self.cell.dispatcher.drop_requests()
+        self.entities.pause(self).requested = True  # the next actor gets later messages
+        return True
+
+    def check_start(self) -> Awaitable[None] | None:
+        """Return an awaitable that raises if the store has a state for this entity, which the entity would ignore.
+
+        That can happen in a rolling upgrade, when the type is durable on other nodes but not on this node. In all other
+        situations, no check is needed, and the result is None.
+        """
+        persistence = self.entities.node.runtime.persistence
+        if persistence is None or not self.entities.only_others_are_durable:
+            return None
+        return persistence.check_not_stored(self.cell)
+
+    def before_back_off(self) -> None:
+        self.skip_restart_for_move()
+
+    def screen(self, item: object) -> object | None:
+        """Decode a mailbox item that was kept encoded because the mailbox was full. Returns None to skip the item."""
+        if type(item) is not EncodedMessage:
+            return super().screen(item)
+        try:
+            return AdaptedMessage(lambda message: message, item.decode())
+        except DecodeError as error:
+            text = "a message for %s is refused: %s"
+            self.entities.node.throttled_log.warning(("message", self.entities.path), text, self.cell.path, error)
+            self.ref.discard(error, str(error))
+            return None
+
+    def recovers_lost_changes(self, error: AskError) -> bool:
+        self._lost_changes = True
+        if self.entities.remembering is not None:  # the inspector shows why the entity waits to restart
+            self.cell.runtime.recent_problems.add_failure(self.cell.path, error)
+        return False
+
+    def on_erased(self) -> None:
+        """Passivate the entity after its stored state was deleted.
+
+        It gets no stop message, which could store a new state, even if a passivation or a move has started already.
+        """
+        if self.cell.has_to_stop or isinstance(self.entities.behavior, Daemons):
+            return
+
+        if self.paused is None:
+            self.entities.pause(self).requested = True
+            self.stop_after_queue(None, self.cell.runtime.all_settings.entities.stop_timeout)
+            self.leave_queued_messages()
+        elif self.planned_stop is not None and self.planned_stop.message is not None:
+            # No next actor would get the queued messages. So this one handles them, and may then have something to save.
+            if self.paused.refusal is not None and self.has_queued_messages:
+                return
+            self.paused.requested = True
+            self.planned_stop.message = None
+            self.leave_queued_messages()
+
+    async def before_close(self, failure: Exception | None) -> None:
+        """Decide whether the messages of the ending actor go to the entity's next actor, and whether its ask may be retried.
+
+        A passivation or a move has created a `PausedEntity` already, which keeps the messages. If the actor fails or stops
+        by itself, there is none, and its messages become dead letters. This method makes three exceptions to that rule.
+        """
+        # Supervision has caught any failure of the actor. So an exception that is still in flight comes from outside.
+        self.cancelled = sys.exception() is not None
+
+        # One handler has exceeded `handler_timeout`, and other messages have queued up behind it. A slow message should harm
+        # only itself, so the next actor gets the others.
+        has_timed_out = isinstance(failure, HandlerTimeoutError) and self.has_unfinished_messages()
+
+        # The actor has stopped itself while a `@reentrant` call is running, and waits for that call for up to the grace
+        # period. Other callers still send to the entity meanwhile, and this actor will never handle their messages.
+        waits_for_calls = failure is None and not self.cancelled and self.work.has_calls
+
+        # `deferred` has the messages that we have held back for a move of the shard. They must not be lost only because they
+        # had to wait. But if the system has stopped the actor, for example with its whole type, no next actor is meant to
+        # start here for these messages, or for those that arrive during the calls. After a timeout, `EntityChildren.forget`
+        # starts the next actor only if the shard is still here.
+        if self.paused is None and (has_timed_out or ((self.deferred or waits_for_calls) and not self.told_to_stop)):
+            self.entities.pause(self)
+
+        if isinstance(failure, StaleOwnerError) and not self.cell.is_durable:  # the program has a store of its own
+            self.entities.router.request_higher_token(self.shard, self.fencing_token)
+
+        # Suppose a stop has cancelled the handler of an ask from this node. If no change waits for a commit, the handler has
+        # not changed the stored state, so the router may send the ask to the next owner. Effects outside the store, such as
+        # an HTTP request, can then happen twice. An ask of an entity that is not durable is never sent again: it fails.
+        # `_leave_to_next_owner` checks that a stop is the cause, and the router checks that the entity is durable.
+        if not self.cell.extras.is_storing:
+            self._leave_to_next_owner(self.cell.current.slot, failure)
+
+    def on_ended(self) -> None:
+        super().on_ended()
+        self.paused = None  # leave no cycle
+
+    def blames_owner_change(self, failure: Exception) -> bool:
+        """Whether a handler has failed because a shard changes its owner, so that its message is not at fault.
+
+        True if the store has fenced this node off, or if a nested call got no reply while a member is unreachable or down.
+        """
+        if not isinstance(failure, NO_REPLY) or not self.cell.is_durable:
+            return isinstance(failure, StaleOwnerError)
+        cluster = self.entities.node.cluster
+        has_down = any(member.status == MemberStatus.DOWN for member in cluster.members)
+        return has_down or bool(cluster.state.unreachable) or not cluster.members or cluster.is_unconfirmed()
+
+    def _leave_to_next_owner(self, slot: ReplySlot | None, failure: Exception | None) -> None:
+        """Allow an unhandled ask to be sent again, if the actor was told to stop or its shard has a newer owner."""
+        if slot is not None and (self.told_to_stop or isinstance(failure, StaleOwnerError)):
+            slot.allow_repetition()
+
+    def takes_over(self, item: object, failure: Exception | None) -> bool:
+        """Take a mailbox item that the ending actor has not handled, and keep it for the entity's next actor.
+
+        Returns False if the caller has to discard ``item``. ``failure`` is the error that has ended the actor, if any.
+
+        Nothing is kept if the actor has stopped itself or failed before its first message.
+        """
+        message, slot = content_of(item)
+        self._leave_to_next_owner(slot, failure)
+        if not (self.cell.handled or self.told_to_stop or self.cancelled or self.entities.is_draining(self.shard)):
+            if failure is not None or not self.cell.life.is_stopping:
+                return False
+            self.ref.discard(item, "its factory has stopped it immediately", UnknownActorError)
+            return True
+
+        # With `losses`, the last warning of the shutdown counts a dropped tell, so the type must not warn about it, too.
+        is_counted = slot is None and self.mailbox.losses is not None
+        if self.paused is None or type(message) is AdaptedMessage:  # an adapter ends with its actor
+            if slot is None and not is_counted and is_work(item):
+                self.entities.on_waiting_tell_dropped()
+            return False
+        if is_counted and self.paused.refusal is not None:
+            return False
+
+        self.mailbox.count_removed()  # the next actor counts the message
+        self.paused.unhandled.append((self.entity_id, message, slot))
+        return True
+
+
+def _is_result(item: object) -> bool:
+    """Whether a mailbox item is a result of the actor's own work. It cannot move, so only this actor can handle it."""
+    message = item.message if type(item) is AskedMessage else item
+    return type(message) in (PipedResult, AdaptedMessage) and is_work(item)
+
+
+class PausedEntity:
+    """Keeps the messages of an entity whose actor stops.
+
+    Attributes:
+        entity: the actor.
+        unhandled: messages that the actor has left in its mailbox when it ended.
+        refusal: the reason for which the messages become dead letters, if they do.
+        shard_stays: whether the actor stops only because its shard was to leave, which was then cancelled.
+        requested: whether the actor has called `passivate`.
+        was_subscribed: whether a move stops the actor, and it had a subscription to a topic at that moment.
+    """
+
+    __slots__ = ("_queued", "entity", "refusal", "requested", "shard_stays", "unhandled", "was_subscribed")
+
+    def __init__(self, entity: HostedEntity) -> None:
+        self.entity: HostedEntity = entity
+        self.unhandled: list[EntityMessage] = []
+        self.refusal: str | None = None
+        self.shard_stays: bool = False
+        self.requested: bool = False
+        self.was_subscribed: bool = False
+        self._queued: list[EntityMessage] = []
+        entity.mailbox.kept = self._queued
+
+    @property
+    def has_messages(self) -> bool:
+        """Whether messages have come for the entity since its actor started to stop."""
+        return bool(self._queued)
+
+    @property
+    def can_continue(self) -> bool:
+        """Whether the entity may stay on this node: its shard does not leave, and its messages are not refused."""
+        return self.refusal is None and not self.entity.entities.is_draining(self.entity.shard)
+
+    def tell(self, message: object) -> None:
+        self.deliver(message, None)
+
+    def deliver(self, message: object, slot: ReplySlot | None) -> None:
+        if slot is not None:
+            self.entity.ref.refuse_circular_ask()
+            slot.on_queued(self.entity.ref)
+        elif self.entity.work.is_result(message):
+            self.entity.take_result(message)
+            return
+        self.entity.ref.admit(message, slot, self._keep)
+
+    def _keep(self, item: object) -> None:
+        self.entity.mailbox.count_removed()  # the actor that gets the message counts it
+        self.entity.mailbox.reserve(item)
+        self._queued.append((self.entity.entity_id, *content_of(item)))
+        if self.entity.waits_for_work:
+            self.entity.entities.use_again(self)
+
+    def take(self) -> list[EntityMessage]:
+        """Remove and return all messages, in order."""
+        messages = self.unhandled + self._queued
+        self.unhandled = []
+        self._queued.clear()
+        for _, message, _ in messages:
+            self.entity.mailbox.load.remove(message)
+        return messages
+
+    def restart_notices(self) -> list[EntityMessage]:
+        """The notice that starts a moved subscriber again, if the ended actor needs one."""
+        # An actor that has asked to stop, or has stopped by itself, has finished its work.
+        is_needed = self.was_subscribed and self.entity.told_to_stop and not self.requested
+        return [(self.entity.entity_id, START_AGAIN, None)] if is_needed else []
+
+    def take_oldest(self) -> list[object]:
+        """Remove the oldest kept message, for ``drop_oldest``. Returns a list with its mailbox item, or an empty list."""
+        messages = self.unhandled or self._queued
+        if not messages:
+            return []
+        _, message, slot = messages.pop(0)
+        self.entity.mailbox.count_sent()  # as for any message that the mailbox drops
+        return [mailbox_item(message, slot)]
