@@ -20,7 +20,8 @@ from casty_trio._cluster.membership.messages import (
     Join,
 )
 from casty_trio._cluster.remote.connection import PeerConnection
-from casty_trio._cluster.remote.peers import Peer, Peers
+from casty_trio._cluster.remote.peer import Peer
+from casty_trio._cluster.remote.peers import Peers
 from casty_trio._wire.transport.frames import FrameKind
 from casty_trio._wire.transport.link import Link
 from casty_trio.errors import MessageTooLargeError

@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 import anyio
 
 from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem
-from casty_trio._cluster.remote.peers import Peer
+from casty_trio._cluster.remote.peer import Peer
 from casty_trio.events import Event
 from casty_trio.settings import LinkSettings
 from casty_trio.testing import Simulation

@@ -1,0 +1,515 @@
+"""`Peer`: one other node, with the messages that wait for it, its open asks and its watches.
+
+Order is preserved as follows. There is one connection at a time, see `CrossingDials`. When a newer one replaces it, frames
+that were not read yet are ignored. Messages that were still queued on a broken connection are sent on the next one, before
+newer ones; see `Peer.detach`. So are the written tells that the other node has not handled; see `Resender`. Other written
+messages may be lost (see `LinkLost`), and are never sent again, with two exceptions: messages that move with a shard
+(`OutgoingHandOff`), and asks of durable entities (`SentAsk`). Their receivers recognize repetitions.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+import anyio
+from anyio.lowlevel import checkpoint
+
+from casty_trio._actors.asks.ask import budget_of
+from casty_trio._actors.mailbox.dead_letters import Quiet
+from casty_trio._actors.metrics.statistics import PeerStatistics
+from casty_trio._actors.refs import Watcher
+from casty_trio._actors.reply_slot import ReplySlot, repeat_or_fail
+from casty_trio._base.errors import LinkClosedError, LinkFullError
+from casty_trio._base.interfaces.events import LinkLost
+from casty_trio._base.refs.ref import ActorRef
+from casty_trio._cluster.remote.connection import (
+    PeerConnection,
+)
+from casty_trio._cluster.remote.resender import Resender
+from casty_trio._cluster.remote.watches import RemoteWatches, Target
+from casty_trio._wire.serialization import refs
+from casty_trio._wire.transport import messages
+from casty_trio._wire.transport.crossing_dials import CrossingDials
+from casty_trio._wire.transport.frames import FrameKind
+from casty_trio._wire.transport.message_buffer import BufferedMessage, MessageBuffer
+from casty_trio._wire.transport.session import Dial, Offer
+from casty_trio._wire.transport.timeout_reason import Delay, silent_node
+from casty_trio.errors import (
+    AskError,
+    HandshakeError,
+    MessageTooLargeError,
+    OutcomeUnknownError,
+)
+
+if TYPE_CHECKING:
+    from casty_trio._cluster.remote.peers import Peers
+
+
+RESENDABLE: Final = frozenset({FrameKind.ACTOR, FrameKind.DELIVER, FrameKind.ENTITY})
+"""Frames that go to the next connection if the last one ended before they were written. REPLY does not: its ask ends."""
+
+UNREACHABLE: Final = "nobody at that address can be reached from here"
+
+
+class Peer:
+    """Another node, identified by its address.
+
+    Parameters:
+        peers: all other nodes.
+        host: where to dial it.
+        port: where to dial it.
+
+    Attributes:
+        uid: the process with which this node is, or was last, connected; 0 if there was none, or it is gone.
+        node_id: the name of the node; its address until the first connection.
+        connection: None while there is none.
+        held: the messages that wait for a connection.
+        asks: the open asks of this node, by their numbers.
+        watches: the watches in both directions.
+        resender: has the tells that a broken connection may have lost.
+        changed: set and replaced at each change.
+        dials: how often this node has dialled.
+        crossing_dials: decides which connection is kept if both nodes dial.
+        problem: why the last dial failed; empty after a success.
+        has_other_secret: whether the last dial failed because the two nodes have different secrets.
+        wanted: whether to keep a connection even if nothing waits for it.
+        member: whether the node is a member of the cluster. Then it is not given up while it cannot be reached, and it
+            is dialled only if it is `wanted`.
+    """
+
+    def __init__(self, peers: Peers, host: str, port: int) -> None:
+        self._peers = peers
+        self._runtime = peers.runtime
+        self.host: str = host
+        self.port: int = port
+        self.uid: int = 0
+        self.node_id: str = f"{host}:{port}"
+        self.connection: PeerConnection | None = None
+        limits = peers.runtime.all_settings.link
+        self.held: MessageBuffer = MessageBuffer(limits.queue, max_size=limits.max_message)
+        self.asks: dict[int, ReplySlot] = {}
+        self.watches: RemoteWatches = RemoteWatches(peers.find_watched)
+        self.resender: Resender = Resender(partial(peers.warn_of_lost_tells, host, port))
+        self.changed: anyio.Event = anyio.Event()
+        self.dials: int = 0
+        self.crossing_dials: CrossingDials = CrossingDials()
+        self.problem: str = ""
+        self.has_other_secret: bool = False
+        self.wanted: bool = False
+        self.member: bool = False
+        self._has_said_goodbye = False  # on the last connection
+        self._last_ask = 0
+        self._encoding_ask: ReplySlot | None = None  # the ask whose message is being encoded
+
+    def __repr__(self) -> str:
+        return f"<Peer {self.node_id} at {self.host}:{self.port}>"
+
+    @property
+    def needs_dial(self) -> bool:
+        return self.connection is None and (self.wanted or (self.has_waiting and not self.member))
+
+    @property
+    def has_waiting(self) -> bool:
+        """Whether this node has messages for the other node, or watches any of its actors."""
+        return self.holds_messages or bool(self.watches)
+
+    @property
+    def holds_messages(self) -> bool:
+        """Whether messages wait for a connection: unsent ones, or tells that the last connection may have lost."""
+        return bool(self.held) or self.resender.holds_tells
+
+    def keep_connected(self, *, wanted: bool, member: bool) -> None:
+        """Set how the connection to the other node is maintained, and wake the task that dials it.
+
+        With ``wanted``, it is dialled even if there is nothing to send. With ``member``, it belongs to the cluster, so
+        messages for it are kept however long it is unreachable.
+        """
+        if (wanted, member) != (self.wanted, self.member):
+            self.wanted = wanted
+            self.member = member
+            self.notify()
+
+    def notify(self) -> None:
+        """Wake the dialer and waiting senders, because the connection or the need for one has changed."""
+        self._peers.use(self)
+        self.changed.set()
+        self.changed = anyio.Event()
+
+    # --- Messages -----------------------------------------------------------------------------------------------------
+
+    def encode(self, message: object) -> tuple[str, bytes]:
+        """Encode a message for the other node. Returns the registered name of its type, and its bytes.
+
+        Raises:
+            LinkClosedError: the peer has no address. The message becomes a dead letter, so it need not be encodable.
+            EncodeError: it cannot be encoded.
+        """
+        if not self.host:
+            raise LinkClosedError(UNREACHABLE)
+        return self._peers.codec.encode(message, self.write_ref)
+
+    def write(self, kind: int, body: bytes, uid: int, ask: int = 0) -> None:
+        """Queue an encoded message for the other node, or buffer it until there is a connection.
+
+        ``kind`` is a `FrameKind`. ``uid`` is the receiving process; 0 stands for any process at the node's address. ``ask``
+        is the number of the message's ask, or 0 for a tell. If the call raises, that ask is removed from `asks`.
+
+        Raises:
+            LinkFullError: there is no room.
+            LinkClosedError: this node is leaving, or the process is gone.
+            MessageTooLargeError: the message exceeds the limit.
+        """
+        connection = self.connection
+        try:
+            if connection is not None and (uid == self.uid or not uid):
+                try:
+                    connection.link.write(kind, body)
+                except LinkClosedError:  # it has just ended
+                    pass
+                else:
+                    return
+            self._hold(BufferedMessage(kind, body, uid, ask))
+        except BaseException:
+            self.asks.pop(ask, None)
+            raise
+
+    async def send(self, kind: int, body: bytes, uid: int) -> None:
+        """Queue an encoded message for the other node as `write` does, but wait for room if the queue is full.
+
+        ``uid`` selects one start of that node; 0 stands for any. A cancelled call has queued nothing.
+
+        Raises:
+            LinkClosedError: as `write`, also while waiting.
+            MessageTooLargeError: as `write`.
+        """
+        while True:
+            connection = self.connection
+            # The event is taken before any wait, because `notify` replaces it, and a change would be missed.
+            changed = self.changed
+            if connection is not None and uid in (0, self.uid):
+                with suppress(LinkClosedError):
+                    await connection.link.send(kind, body)
+                    return
+            else:
+                await checkpoint()
+                if changed.is_set():
+                    continue
+                with suppress(LinkFullError):
+                    self._hold(BufferedMessage(kind, body, uid, 0))
+                    return
+
+            await changed.wait()
+
+    def refuse_reply(self, body: bytes, uid: int) -> None:
+        """Tell an asker in the process ``uid`` that its reply could not be sent. ``body`` is the encoded error frame.
+
+        The frame may exceed the usual limit of the write queue, because a full queue may be the cause.
+        """
+        connection = self.connection
+        with suppress(LinkClosedError, LinkFullError):  # then the ask ends at its timeout
+            if connection is not None and uid == self.uid:
+                connection.link.write_reserved(FrameKind.ACTOR, body)
+            else:
+                self.write(FrameKind.ACTOR, body, uid)
+
+    async def wait_for_room(self, kind: int, body: bytes, uid: int) -> None:
+        """Wait until `write` may have room for a message, or the connection has changed."""
+        connection = self.connection
+        changed = self.changed
+        if connection is not None and uid == self.uid:
+            with suppress(LinkClosedError):
+                await connection.link.wait_for_room(kind, body)
+                return
+        await changed.wait()
+
+    def _hold(self, message: BufferedMessage) -> None:
+        why = self.why_gone(message.uid)
+        if why is not None:
+            raise LinkClosedError(why)
+        if self._peers.leaving:
+            raise LinkClosedError(f"{self._runtime.node_id} leaves")
+        self.held.check(message.body)
+        if not self.held.fits(message):
+            raise LinkFullError(f"too much waits for a connection to {self.node_id} already (see LinkSettings.queue)")
+        self.held.add(message)
+        if len(self.held) == 1:
+            self.notify()
+
+    def is_gone(self, uid: int) -> bool:
+        """Whether the process ``uid`` at this address is unreachable for good: removed, quarantined or restarted."""
+        return uid != self.uid and self.why_gone(uid) is not None
+
+    def why_gone(self, uid: int) -> str | None:
+        """The reason for which no message can reach a process any more; None if it may still run."""
+        if not self.host:
+            return UNREACHABLE
+        if uid in self._peers.quarantined:
+            return f"{self.node_id} was declared gone: {self._peers.quarantined[uid]}"
+        if uid not in (0, self.uid) and self._peers.cluster.was_removed(uid):  # maybe before this node has joined
+            return f"{self.node_id} was removed from the cluster"
+        if uid in (0, self.uid) or self.connection is None or self._peers.cluster.member_address(uid) is not None:
+            return None  # a new member may start before the connection to its previous process has ended
+        return f"another start of {self.node_id} lives there"
+
+    def _send_held(self, connection: PeerConnection) -> None:
+        """Write the messages that were buffered while there was no connection, in order and before any new one."""
+        for message in self.held.take({0, self.uid}):
+            body = message.body
+            if message.ask:  # the asker has less time left than when it was encoded
+                budget = budget_of(self.asks[message.ask], self._runtime.clock())
+                body = messages.with_fields(message.kind, body, budget=budget)
+            try:
+                connection.link.write_always(message.kind, body)
+            except (LinkClosedError, MessageTooLargeError) as error:
+                self._drop(message, str(error))
+
+    def _drop(self, message: BufferedMessage, reason: str, *, quiet: Quiet = None) -> None:
+        """Turn a message that has waited for a connection into a dead letter, and fail its ask, if any."""
+        slot = self.asks.pop(message.ask, None)
+        if slot is not None:
+            slot.fail(AskError(reason))
+        self._peers.dead_letter(self, message, reason, quiet="sender_gets_error" if message.ask else quiet)
+
+    # --- Asks ---------------------------------------------------------------------------------------------------------
+
+    def encode_with_ask(self, message: object, slot: ReplySlot | None) -> tuple[int, float | None, str, bytes]:
+        """Encode a message for the other node. If it has a reply ref ``slot``, register it as an open ask.
+
+        Returns the ask's number (0 for a tell), its remaining seconds (None for no limit), the name of the message's type,
+        and its bytes.
+        """
+        if slot is None:
+            return 0, None, *self.encode(message)
+        self._last_ask = number = self._last_ask + 1
+        slot.on_sent(self, number)
+        self._encoding_ask = slot  # for `write_ref`
+        name, body = self.encode(message)
+        self.asks[number] = slot
+        return number, budget_of(slot, self._runtime.clock()), name, body
+
+    def own_ask(self, number: int) -> ActorRef[Any]:
+        """The reply ref of this node's ask with a number; a ref to dead letters if the ask has ended."""
+        slot = self.asks.get(number)
+        return slot if slot is not None else self._peers.ref_without_actor(f"/$asks/{number}")
+
+    def explain_delay(self, slot: ReplySlot) -> Delay:
+        """The reason why an ask has no reply: there is no connection, or the node has reported a delay or is silent."""
+        if self.held.has_ask(slot.wire_number):
+            return Delay(self.node_id, "connection", "the message waited for a connection to this node")
+        return slot.reported or silent_node(self.node_id)
+
+    def ask_ended(self, slot: ReplySlot) -> None:
+        """Forget an ask for which nobody waits any more. Drop its message if unsent, or tell the other node to skip it."""
+        number = slot.wire_number
+        if self.asks.pop(number, None) is None:
+            return
+        if self.held.remove_ask(number):
+            self.notify()  # a `send` may wait for the room
+        elif self.connection is not None:
+            with suppress(LinkClosedError):  # also on a full connection, because a stream has no deadline that would end it
+                self.connection.link.write_always(FrameKind.CANCEL, messages.pack(messages.CancelFrame(number)))
+
+    def write_ref(self, ref: ActorRef[Any]) -> tuple[int, bytes]:
+        """Encode a ref in a message to the other node. Returns its MessagePack extension type and payload."""
+        if ref is self._encoding_ask:
+            return refs.REPLY, self._last_ask.to_bytes(8, "big")
+        slot: Any = ref
+        if self.connection is not None and getattr(slot, "connection", None) is self.connection:  # it belongs to that node
+            return refs.pack_receiver_reply(slot.number)
+        return self._peers.write_ref(ref)
+
+    # --- Watches ------------------------------------------------------------------------------------------------------
+
+    def watch(self, target: Target, ref: ActorRef[Any], watcher: Watcher) -> None:
+        if self.watches.watch(target, ref, watcher) and self.connection is None:
+            self.notify()
+
+    # --- Handshakes ---------------------------------------------------------------------------------------------------
+
+    def next_dial(self) -> Dial:
+        """Count a new attempt to connect to the other node, and return its sequence numbers for the handshake.
+
+        They decide which connection is kept if both nodes dial at the same time.
+        """
+        self.dials += 1
+        self._peers.last_dial += 1
+        return self.crossing_dials.dial(self._peers.last_dial)
+
+    def admit_dialled(self, offer: Offer) -> HandshakeError | None:
+        """Decide whether to keep a connection that this node has dialled. Returns the refusal, or None to keep it."""
+        connected = self.connection is not None and self.uid == offer.uid
+        refusal = self.refuse_other_node(offer) or self._peers.refusal_of(offer)
+        return refusal or self.crossing_dials.confirm(offer.uid, connected=connected)
+
+    def refuse_other_node(self, offer: Offer) -> HandshakeError | None:
+        """Refuse a dialled node that announces another address.
+
+        With two names for one node, there would be two connections that replace each other forever, and no order.
+        """
+        if (offer.host, offer.port) == (self.host, self.port):
+            return None
+        where = f"{offer.host}:{offer.port}"
+        # Once a seed is renamed, here or by a connection in the other direction, nothing needs its old name.
+        self._peers.cluster.rename_seed((offer.host, offer.port))
+        if not (self.wanted or self.has_waiting):
+            return HandshakeError("crossing", f"this node is dialled again as {where}")
+        text = f"the node that replies at {self.host}:{self.port} is to be reached at {where}"
+        return HandshakeError("address", f"{text}. If it is a seed, write that seed as {where}")
+
+    def admit_accepted(self, offer: Offer) -> HandshakeError | None:
+        """Decide whether to keep a connection that the other node has opened. Returns the refusal, or None to keep it."""
+        connection = self.connection
+        if connection is not None and connection.link.peer.node_id != offer.node_id:  # with the same id, it is a restart
+            reason = f"{self.node_id} is connected and announces the same address: correct host= or port="
+            return HandshakeError("address", reason)
+        own_dial = connection.link.session.dial.number if connection is not None and self.uid == offer.uid else 0
+        return self.crossing_dials.accept(offer, self._runtime.uid, own_dial)
+
+    # --- Connections --------------------------------------------------------------------------------------------------
+
+    def attach(self, connection: PeerConnection) -> str | None:
+        """Make this the current connection to the other node, and send the buffered messages and the watches on it.
+
+        Returns None on success. Otherwise, it returns the reason, and the caller closes the connection.
+        """
+        peer = connection.link.peer
+        session = connection.link.session
+        refusal = self._peers.refusal_of(peer)
+        if refusal is not None:
+            return refusal.reason
+        if not session.dial.number and not self.crossing_dials.is_latest(peer.uid, peer.dial):
+            return "a later dial of yours was let in"
+
+        # The old connection ends first, and its unread frames are ignored, so that the order survives a reconnect.
+        self.disconnect("replaced by a newer connection")
+        if self.uid and self.uid != peer.uid:
+            self._peers.quarantine(self, "it has started again")
+
+        self.uid = peer.uid
+        self.node_id = connection.link.peer_name
+        self.connection = connection
+        self.problem = ""
+        self.has_other_secret = False
+
+        # Only one process lives at an address, so the messages and watches for another uid would wait in vain.
+        for uid in sorted(({message.uid for message in self.held} | self.watches.uids()) - {0, self.uid}):
+            self.process_removed(uid, "another start of it lives there")
+        self.resender.on_connected(connection.link)
+        self.watches.attach(connection.link)
+        self._send_held(connection)
+        self.notify()
+        return None
+
+    def detach(self, connection: PeerConnection, reason: str) -> None:
+        """Handle the end of a connection: buffer its unsent messages for the next one.
+
+        Asks that were already sent fail with `OutcomeUnknownError`, or are repeated if their entity is durable.
+        """
+        if self.connection is not connection:  # it was refused or replaced
+            return
+
+        unsent = connection.link.take_unsent()
+        self.resender.on_disconnected(connection.link, connection.handled)
+        uid = connection.link.peer.uid
+        held = [held for kind, body in unsent if kind in RESENDABLE and (held := self._requeue(kind, bytes(body), uid))]
+        self.connection = None
+        self._has_said_goodbye = reason.startswith("goodbye")
+        self.held.put_first(held)
+        self.watches.detach()
+
+        # The other node drops the asks of a connection that has ended. So only unwritten asks can go on waiting.
+        held_asks = {message.ask for message in self.held}
+        for number, slot in list(self.asks.items()):
+            if number not in held_asks:
+                del self.asks[number]
+                # A durable entity knows the ask by the uid that this node had on the connection.
+                if slot.ask_id is None:
+                    slot.keep_id((connection.link.session.identity.uid, uid, number))
+                link = f"the connection from {self._runtime.node_id} to {self.node_id}"  # the asker may be elsewhere
+                repeat_or_fail(slot, OutcomeUnknownError(f"{link} ended before a reply came: {reason}"))
+
+        self._runtime.publish(LinkLost, self.node_id, self.host, self.port, connection.link.unconfirmed, reason)
+        self.notify()
+
+    def disconnect(self, reason: str) -> None:
+        """End the connection immediately, if there is one."""
+        connection = self.connection
+        if connection is not None:
+            connection.abandon(reason)
+            self.detach(connection, reason)
+
+    def _requeue(self, kind: int, body: bytes, uid: int) -> BufferedMessage | None:
+        """Prepare an unsent message to the process ``uid`` for the next connection; None if its asker no longer waits.
+
+        Asks that were written already do not pass here: `repeat_or_fail` decides about them.
+        """
+        if kind == FrameKind.DELIVER:
+            confirmed = messages.unpack(messages.Deliver, body).number  # its publisher has stopped waiting for this node
+            return None if confirmed else BufferedMessage(kind, body, uid, 0)
+        frame = messages.unpack_entity(body) if kind == FrameKind.ENTITY else messages.unpack_actor(body)
+        if frame.ask and frame.ask not in self.asks:
+            return None
+        fixed = isinstance(frame, messages.EntityFrame) or frame.incarnation or frame.uid
+        return BufferedMessage(kind, body, uid if fixed else 0, frame.ask)
+
+    # --- Processes that are gone --------------------------------------------------------------------------------------
+
+    def process_removed(self, uid: int | None, reason: str) -> None:
+        """Disconnect from a process that has ended or was removed, and drop the messages and watches for it.
+
+        Messages for entities and singletons are routed again instead. If ``uid`` is None, do all this for all processes at
+        this address.
+        """
+        if uid in (None, self.uid):
+            self.disconnect(reason)
+            self.uid = 0
+            self.watches.forget_incoming()
+        self.resender.give_up(reason, uid)
+        reason = f"{self.node_id}: {reason}"
+        for message in self._peers.cluster.take_back(self, self.held.take(None if uid is None else {uid})):
+            self._drop(message, reason, quiet="routine")
+        self.watches.process_removed(uid, reason)
+        self.notify()  # a `send` may wait for the room, or for the process
+
+    def redirect(self, uid: int) -> None:
+        """Route buffered messages for entities and singletons again, because their process ``uid`` is down.
+
+        Other messages stay in the buffer.
+        """
+        # The process may have handled the tells in doubt, so they cannot follow. Later, they would be out of order.
+        self.resender.give_up("it seems to have ended", uid)
+        self.held.put_first(self._peers.cluster.take_back(self, self.held.take({uid})))
+
+    def close(self, reason: str) -> None:
+        """Turn all messages that wait for a connection into dead letters, because the local node shuts down."""
+        # After a goodbye, the recipients have ended. And a program that cancels its system expects to lose messages.
+        is_routine = self._has_said_goodbye or self._runtime.loop.is_cancelled()
+        for message in self.held.take():
+            self._drop(message, reason, quiet="routine" if is_routine else None)
+        if not self._runtime.loop.is_cancelled():
+            self.resender.give_up("this node has left")
+
+    def statistics(self) -> PeerStatistics:
+        link = self.connection.link if self.connection is not None else None
+        return PeerStatistics(
+            node_id=self.node_id,
+            host=self.host,
+            port=self.port,
+            uid=self.uid,
+            connected=link is not None,
+            dials=self.dials,
+            held=len(self.held),
+            held_bytes=self.held.size,
+            queued_bytes=link.pending_bytes if link is not None else 0,
+            asks=len(self.asks),
+            watching=self.watches.watching,
+            watched=self.watches.watched,
+        )
+
+
+def on_handled(connection: PeerConnection, body: memoryview) -> None:
+    """Pass the first frame of another node to the `Resender` for that node."""
+    assert connection.peer is not None  # the frame is not in `CLIENT_KINDS`
+    connection.peer.resender.on_handled(connection.link, body)
