@@ -37,7 +37,7 @@ def test_orphan_keeps_nothing_that_the_next_node_needs(loop: str, tmp_path: Path
         try:
             assert node.stdout is not None
             ports: list[str] = []
-            missing = {"log in", "handles the signal"}  # the server and the program start in any order
+            missing = {"for a login link", "handles the signal"}  # the server and the program start in any order
             while missing:
                 line = next(node.stdout)
                 ports += re.findall(r"127\.0\.0\.1:(\d+)", line)
