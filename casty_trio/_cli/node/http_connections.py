@@ -25,8 +25,8 @@ from hypercorn.protocol import ProtocolWrapper
 from hypercorn.typing import ConnectionState, WorkerContext
 from starlette.types import ASGIApp, Message, Scope
 
-from casty_trio._base.env import socket_attribute
 from casty_trio._base.logs import ThrottledLogger
+from casty_trio._base.operating_system.sockets import socket_attribute
 from casty_trio._cluster.remote.admission import address_of
 
 T = TypeVar("T")

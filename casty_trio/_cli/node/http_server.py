@@ -13,8 +13,10 @@ from typing import TYPE_CHECKING, Final
 import anyio
 from anyio.abc import SocketListener
 
-from casty_trio._base.env import LOOPBACK, Env, withheld_from_forks
+from casty_trio._base.env import Env
 from casty_trio._base.logs import Log, ThrottledLogger, library_logger
+from casty_trio._base.operating_system.forks import withheld_from_forks
+from casty_trio._base.operating_system.sockets import LOOPBACK
 from casty_trio._base.refs.address import format_address
 from casty_trio._base.validation import import_extra
 from casty_trio._cli.cluster_options import address

@@ -12,9 +12,9 @@ from typing import IO, Final, TypeVar
 
 from msgspec.structs import replace
 
-from casty_trio._base.env import withheld_from_forks
 from casty_trio._base.errors import StoreLayoutError
 from casty_trio._base.logs import library_logger
+from casty_trio._base.operating_system.forks import withheld_from_forks
 from casty_trio._cluster.membership.member_table import MemberChange
 from casty_trio._stores.layout import (
     HEARTBEATS,

@@ -17,8 +17,9 @@ from importlib import import_module
 from multiprocessing.connection import Connection
 from typing import Final, NamedTuple
 
-from casty_trio._base.env import RealEnv, default_signals_in_forks, start_thread, withheld_from_forks
+from casty_trio._base.env import RealEnv, start_thread
 from casty_trio._base.failure_guards import replace_exit
+from casty_trio._base.operating_system.forks import default_signals_in_forks, withheld_from_forks
 from casty_trio._workflows.loop.workflow_loop import LoopMistake
 from casty_trio._workflows.processes.pickling import dump, load
 from casty_trio._workflows.processes.stand_ins import ContextStandIn, ContextValues

@@ -17,7 +17,7 @@ from multiprocessing.process import BaseProcess
 from types import SimpleNamespace
 from typing import Any, Final
 
-from casty_trio._base.env import withheld_from_forks
+from casty_trio._base.operating_system.forks import withheld_from_forks
 from casty_trio._base.validation import import_extra
 from casty_trio._workflows.processes import child
 from casty_trio._workflows.processes.pickling import load

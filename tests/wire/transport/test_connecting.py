@@ -8,8 +8,9 @@ import trio
 from anyio.abc import ByteStream, SocketAttribute
 from trio.testing import MockClock
 
-from casty_trio._base.env import UNSENT_OPTION, RealEnv
+from casty_trio._base.env import RealEnv
 from casty_trio._base.errors import HandshakeTimeoutError
+from casty_trio._base.operating_system.sockets import UNSENT_OPTION
 from casty_trio._wire.transport.connector import Connector
 from casty_trio._wire.transport.link import Link, open_link
 from casty_trio._wire.transport.session import Session

@@ -11,7 +11,8 @@ import pytest
 from anyio.abc import ByteStream
 
 from casty_trio import ClusterClient, ClusteredActorSystem
-from casty_trio._base.env import RealEnv, limit_unsent
+from casty_trio._base.env import RealEnv
+from casty_trio._base.operating_system.sockets import limit_unsent
 from casty_trio._cli.node.event_loops import LOOPS
 from tests.helpers.fault_proxy import LINGER
 from tests.helpers.internals import access_statistics
