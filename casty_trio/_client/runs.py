@@ -15,7 +15,8 @@ import anyio
 from msgspec.structs import replace
 
 from casty_trio._actors.tracing.switch import untraced
-from casty_trio._base.failures import ClosedDuringAskError, describe_error
+from casty_trio._base.error_text import describe_error
+from casty_trio._base.failures import ClosedDuringAskError
 from casty_trio._base.refs.address import ActorAddress
 from casty_trio._client.contact_connection import ContactConnection
 from casty_trio._client.refs import PAUSE, ClientRefs, ClusterRef

@@ -9,8 +9,8 @@ from typing import Final, TypeVar
 
 import anyio
 
+from casty_trio._base.error_text import describe_error
 from casty_trio._base.errors import DiscoveryError, StoreLoginError, WrongStoreError
-from casty_trio._base.failures import describe_error
 from casty_trio._cluster.membership.member_table import MemberChange, MemberRow, MemberTable
 from casty_trio._stores.state_store import StateStore
 from casty_trio._stores.store_urls import parse_store

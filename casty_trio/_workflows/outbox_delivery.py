@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from casty_trio._actors.metrics.meters import WorkflowMeter
 from casty_trio._actors.service_nursery import ServiceNursery
-from casty_trio._base.failures import describe_error
+from casty_trio._base.error_text import describe_error
 from casty_trio._durable.engine.service import PersistenceService
 from casty_trio._durable.engine.store_calls import MAX_REFUSALS
 from casty_trio._durable.entities.gateway import EntityGateway

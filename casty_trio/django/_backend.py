@@ -12,7 +12,7 @@ from typing import Any
 from msgspec.structs import asdict
 
 from casty_trio._base.env import RealEnv
-from casty_trio._base.failures import notify_failure_read
+from casty_trio._base.failure_observers import notify_failure_read
 from casty_trio._stores.state_store import is_storable
 from casty_trio._workflows.run_ids import new_job_id
 from casty_trio.django._database import APP, check_schema, connection, outbox, store

@@ -11,7 +11,8 @@ from typing import Final
 from starlette.responses import Response
 
 from casty_trio._actors.asks.retries import was_not_handled
-from casty_trio._base.failures import ClosedDuringAskError, UnstorableIdError, error_message
+from casty_trio._base.error_text import error_message
+from casty_trio._base.failures import ClosedDuringAskError, UnstorableIdError
 from casty_trio._durable.entities.application_errors import fields_of
 from casty_trio.errors import (
     ActorFailedError,

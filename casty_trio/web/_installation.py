@@ -9,8 +9,8 @@ from starlette.applications import Starlette
 from starlette.requests import HTTPConnection
 from starlette.responses import Response
 
+from casty_trio._base.error_text import describe_error
 from casty_trio._base.event_loop import current_time
-from casty_trio._base.failures import describe_error
 from casty_trio._base.logs import LOG_PERIOD, Log, library_logger
 from casty_trio._base.validation import check_given, refuse
 from casty_trio.errors import ApplicationError, MailboxFullError, UsageError

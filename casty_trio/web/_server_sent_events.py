@@ -23,7 +23,8 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
-from casty_trio._base.failures import ClosedDuringAskError, describe_error
+from casty_trio._base.error_text import describe_error
+from casty_trio._base.failures import ClosedDuringAskError
 from casty_trio._base.interfaces.workflow_handle import UNDER_WAY, WorkflowHandle
 from casty_trio._base.logs import Log, library_logger
 from casty_trio._base.validation import check_given, refuse, to_seconds

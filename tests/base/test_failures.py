@@ -5,7 +5,8 @@ from collections.abc import Awaitable, Callable
 import pytest
 import trio
 
-from casty_trio._base.failures import describe_error, exit_nursery
+from casty_trio._base.error_text import describe_error
+from casty_trio._base.failures import exit_nursery
 
 
 class StopError(Exception):

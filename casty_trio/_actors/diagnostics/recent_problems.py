@@ -9,11 +9,9 @@ from typing import Final
 
 import msgspec
 
+from casty_trio._base.error_text import describe_error, shortened
 from casty_trio._base.event_loop.interface import module_of
-from casty_trio._base.failures import describe_error, shorten_tracebacks, shortened, traceback_entries
-
-LIBRARIES: Final = frozenset({"trio", "casty_trio", "anyio", "asyncio", "uvloop", "outcome", "contextlib"})
-"""The packages whose lines do not count as lines of the program."""
+from casty_trio._base.tracebacks import LIBRARIES, shorten_tracebacks, traceback_entries
 
 MAX_FAILING: Final = 1_000
 """The number of actors whose failures are remembered."""

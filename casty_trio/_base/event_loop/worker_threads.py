@@ -19,7 +19,8 @@ from typing import Any, Final, cast
 LIBRARY_FRAMES: Final = 7
 """How many of the outermost frames of a worker thread are searched for the `Context` in which its function runs."""
 
-LIBRARIES: Final = ("anyio.", "trio.", "concurrent.futures.")
+THREAD_POOLS: Final = ("anyio.", "trio.", "concurrent.futures.")
+"""The prefixes of the modules that run functions in worker threads."""
 
 
 def has_worker_thread(variable: ContextVar[Any], value: object = ...) -> bool:
@@ -55,7 +56,7 @@ def _stack(innermost: FrameType) -> list[FrameType]:
 
 
 def _is_library(frame: FrameType) -> bool:
-    return str(frame.f_globals.get("__name__")).startswith(LIBRARIES)
+    return str(frame.f_globals.get("__name__")).startswith(THREAD_POOLS)
 
 
 def _contexts_in(value: object, depth: int = 4) -> list[Context]:

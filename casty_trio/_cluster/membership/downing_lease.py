@@ -7,8 +7,8 @@ from typing import Final
 
 import anyio
 
+from casty_trio._base.error_text import describe_error
 from casty_trio._base.failure_guards import catch_failures
-from casty_trio._base.failures import describe_error
 from casty_trio._base.interfaces.lease import Lease
 from casty_trio._base.validation import check_flag
 from casty_trio._cluster.remote.node import Node

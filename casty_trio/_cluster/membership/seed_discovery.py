@@ -10,9 +10,9 @@ from typing import Final, TypeVar
 import anyio
 
 from casty_trio._actors.service_nursery import ServiceNursery
+from casty_trio._base.error_text import describe_error
 from casty_trio._base.event_loop import StopScope, current_time
 from casty_trio._base.failure_guards import catch_failures
-from casty_trio._base.failures import describe_error
 from casty_trio._cluster.membership.messages import Address
 from casty_trio._cluster.membership.service import ClusterService
 from casty_trio._wire.discovery.lookups import Lookup, NodeDirectory, ask_once

@@ -21,7 +21,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
-from casty_trio._base.failures import describe_error
+from casty_trio._base.error_text import describe_error
 from casty_trio._base.interfaces.lease import Lease, check_ttl
 from casty_trio._base.interfaces.member import Member, MemberStatus, by_address
 from casty_trio._base.settings import ClusterSettings

@@ -11,7 +11,7 @@ from typing import Final
 
 import anyio
 
-from casty_trio._base.failures import escaped
+from casty_trio._base.error_text import escaped
 from casty_trio._cluster.membership.service import ClusterService
 
 REGISTRATION_TIME: Final = 30.0

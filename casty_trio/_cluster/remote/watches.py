@@ -17,8 +17,8 @@ from typing import Any, TypeAlias
 import msgspec
 
 from casty_trio._actors.refs import WatchableRef, Watcher
+from casty_trio._base.error_text import describe_error
 from casty_trio._base.errors import LinkClosedError
-from casty_trio._base.failures import describe_error
 from casty_trio._base.refs.ref import ActorRef
 from casty_trio._wire.transport import messages
 from casty_trio._wire.transport.frames import FrameKind

@@ -18,8 +18,8 @@ import anyio
 
 from casty_trio._actors.reply_slot import ReplySlot
 from casty_trio._actors.service_nursery import ServiceNursery
+from casty_trio._base.error_text import describe_error
 from casty_trio._base.failure_guards import catch_failures
-from casty_trio._base.failures import describe_error
 from casty_trio._base.restart_strategies import Backoff
 from casty_trio._cluster.remote.node import Node
 from casty_trio._wire.transport.messages import ShardQuery

@@ -11,9 +11,9 @@ import anyio
 
 from casty_trio._actors.service_nursery import ServiceNursery
 from casty_trio._base.deadlines import ScheduledCall
+from casty_trio._base.error_text import describe_error
 from casty_trio._base.event_loop import current_time
 from casty_trio._base.failure_guards import catch_failures
-from casty_trio._base.failures import describe_error
 from casty_trio._base.interfaces.lease import Lease, LeaseAcquired, LeaseFailed, LeaseLost
 from casty_trio._base.validation import check_flag
 from casty_trio._cluster.remote.node import Node

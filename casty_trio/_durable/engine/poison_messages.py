@@ -33,8 +33,8 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
 import anyio
 
 from casty_trio._actors.reply_slot import AskId, format_ask_id
+from casty_trio._base.error_text import describe_error
 from casty_trio._base.event_loop import current_time
-from casty_trio._base.failures import describe_error
 from casty_trio._durable.engine.inbox import storable_error
 from casty_trio._durable.engine.store_calls import BatchedCalls
 from casty_trio._stores.records import StateClaim

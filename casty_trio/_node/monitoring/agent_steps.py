@@ -12,7 +12,7 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from casty_trio._base.failures import shortened
+from casty_trio._base.error_text import shortened
 from casty_trio._node.monitoring.inspector_results import OperationDetail, Value
 from casty_trio._node.monitoring.stored_values import MAX_MESSAGE_LENGTH, limited_value
 

@@ -7,7 +7,7 @@ from typing import Final
 import anyio
 from msgspec import UNSET
 
-from casty_trio._base.failures import escaped
+from casty_trio._base.error_text import escaped
 from casty_trio._node.monitoring.inspector_results import Triggered
 from casty_trio._node.monitoring.requests import ControlQueue, ControlSchedule, JobAction, TriggerSchedule
 from casty_trio._node.runtime.runtime import ClusterRuntime

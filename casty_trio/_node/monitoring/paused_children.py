@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from casty_trio._base.failures import shortened
+from casty_trio._base.error_text import shortened
 from casty_trio._base.interfaces.workflow_handle import WorkflowStatus
 from casty_trio._stores.runs.contract import RunStore
 from casty_trio._stores.runs.records import RunQuery, RunRow

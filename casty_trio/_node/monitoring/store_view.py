@@ -18,9 +18,9 @@ from msgspec.structs import replace
 from casty_trio._actors.service_nursery import ServiceNursery
 from casty_trio._base.connection_strings import safe_repr
 from casty_trio._base.env import Env
+from casty_trio._base.error_text import describe_error, shortened
 from casty_trio._base.event_loop import current_time
 from casty_trio._base.failure_guards import catch_failures
-from casty_trio._base.failures import describe_error, shortened
 from casty_trio._durable.entities.gateway import EntityGateway
 from casty_trio._durable.shared_data import storage
 from casty_trio._node.monitoring.dashboard_records import DashboardRecords

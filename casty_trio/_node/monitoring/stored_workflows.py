@@ -11,7 +11,7 @@ from typing import Final, TypeAlias
 import msgspec
 from msgspec.structs import replace
 
-from casty_trio._base.failures import shortened
+from casty_trio._base.error_text import shortened
 from casty_trio._base.interfaces.workflow_handle import WorkflowStatus
 from casty_trio._durable.entities.messages import Returned
 from casty_trio._node.monitoring.agent_steps import AgentSteps

@@ -18,9 +18,9 @@ from anyio.lowlevel import checkpoint
 
 from casty_trio._base.connection_strings import safe_repr
 from casty_trio._base.env import Env, RealEnv
+from casty_trio._base.error_text import describe_error
 from casty_trio._base.errors import DiscoveryError
 from casty_trio._base.failure_guards import split_failure
-from casty_trio._base.failures import describe_error
 from casty_trio._base.refs.address import ActorAddress, check_addresses
 from casty_trio._base.validation import (
     Interval,

@@ -21,7 +21,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 import msgspec
 from msgspec.msgpack import Ext
 
-from casty_trio._base.failures import escaped
+from casty_trio._base.error_text import escaped
 from casty_trio._wire.serialization.protocol_messages import StrictDecoder, encode_message, strict_decoder
 from casty_trio._wire.serialization.refs import ZONED_TIME
 from casty_trio._wire.serialization.types.immutable_collections import as_builtin

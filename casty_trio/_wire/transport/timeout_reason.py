@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from casty_trio._base.failures import escaped
+from casty_trio._base.error_text import escaped
 from casty_trio.errors import AskTimeoutError, WaitedFor
 
 MAX_CHARACTERS = 300

@@ -9,7 +9,8 @@ from functools import partial
 from types import TracebackType
 from typing import Final, ParamSpec, Self
 
-from casty_trio._base.failures import describe_error, leaf_errors
+from casty_trio._base.error_text import describe_error
+from casty_trio._base.failures import leaf_errors
 from casty_trio._workflows.loop.cancellation import OperationWait
 from casty_trio._workflows.loop.workflow_loop import (
     CancelledError,

@@ -12,7 +12,7 @@ from typing import Final
 import anyio
 import trio
 
-from casty_trio._base.failures import describe_error
+from casty_trio._base.error_text import describe_error
 from casty_trio._workflows.loop.cancellation import OperationWait, run_in_scope
 from casty_trio._workflows.loop.saga import Saga
 from casty_trio._workflows.loop.workflow_loop import LoopMistake, WorkflowLoop

@@ -12,7 +12,7 @@ from operator import attrgetter
 from types import FunctionType, TracebackType
 from typing import Any, Final, cast
 
-from casty_trio._base.failures import describe_error
+from casty_trio._base.error_text import describe_error
 from casty_trio._base.validation import import_extra
 from casty_trio._durable.entities.application_errors import fields_of
 from casty_trio._workflows.loop.workflow_loop import LoopMistake

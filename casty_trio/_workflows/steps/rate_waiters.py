@@ -21,7 +21,7 @@ from typing import Final
 import anyio
 
 from casty_trio._actors.service_nursery import ServiceNursery
-from casty_trio._base.failures import describe_error
+from casty_trio._base.error_text import describe_error
 from casty_trio._base.restart_strategies import Backoff
 from casty_trio._durable.entities.gateway import EntityGateway
 from casty_trio._durable.entities.proxy import new_proxy

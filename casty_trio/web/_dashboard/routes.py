@@ -13,7 +13,7 @@ from starlette.responses import HTMLResponse, RedirectResponse, Response
 from starlette.routing import BaseRoute, Route
 
 from casty_trio._base.env import RealEnv
-from casty_trio._base.failures import shortened
+from casty_trio._base.error_text import shortened
 from casty_trio._node.monitoring import formatting, problem_detection, stored_workflows
 from casty_trio._node.system import ClusteredActorSystem
 from casty_trio._workflows.handles import bulk_actions

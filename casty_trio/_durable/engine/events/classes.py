@@ -7,7 +7,7 @@ from contextlib import suppress
 from functools import cached_property
 from typing import Any, Final, cast
 
-from casty_trio._base.failures import escaped
+from casty_trio._base.error_text import escaped
 from casty_trio._base.logs import ThrottledLogger
 from casty_trio._base.validation import is_typed_dict
 from casty_trio._wire.serialization.stored.state_codec import StateCodec, decode_row

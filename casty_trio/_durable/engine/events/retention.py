@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Final
 import anyio
 
 from casty_trio._actors.service_nursery import ServiceNursery
+from casty_trio._base.error_text import describe_error
 from casty_trio._base.failure_guards import catch_failures
-from casty_trio._base.failures import describe_error
 from casty_trio._base.logs import ThrottledLogger
 from casty_trio._durable.engine.events.projections import list_projections
 from casty_trio._durable.engine.store_calls import BATCH, StoreCalls

@@ -7,7 +7,7 @@ from contextlib import suppress
 from typing import cast
 from urllib.parse import quote, quote_plus
 
-from casty_trio._base.failures import error_message
+from casty_trio._base.error_text import error_message
 from casty_trio._wire.serialization.stored.shown_values import DAMAGED, decode_untyped
 from casty_trio._wire.serialization.types.secret_values import ENCODED_KEY, MASK, SECRET_KEY
 

@@ -29,8 +29,8 @@ from typing import Any, TypeAlias
 
 import msgspec
 
+from casty_trio._base.error_text import escaped
 from casty_trio._base.errors import UnknownTypeNameError
-from casty_trio._base.failures import escaped
 from casty_trio._wire.serialization.stored.class_notes import default_hash, join_notes, split_notes
 from casty_trio._wire.serialization.stored.plain_values import (
     decode_plain,

@@ -11,7 +11,7 @@ from contextlib import suppress
 from functools import cached_property
 from typing import Any, Final, get_origin
 
-from casty_trio._base.failures import describe_error, escaped
+from casty_trio._base.error_text import describe_error, escaped
 from casty_trio._wire.serialization.codec import Codec
 from casty_trio._wire.serialization.protocol_messages import MALFORMED
 from casty_trio._wire.serialization.stored.class_notes import ClassNotes, default_hash, join_notes, split_notes

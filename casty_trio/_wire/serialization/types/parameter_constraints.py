@@ -12,7 +12,7 @@ from collections import OrderedDict, abc, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Annotated, Any, Final, Literal, cast, get_args, get_origin
 
-from casty_trio._base.failures import describe_error
+from casty_trio._base.error_text import describe_error
 from casty_trio._wire.serialization.types.message_types import MAX_WRAPPERS, is_union, signature_of, union_of, unwrap_once
 from casty_trio._wire.serialization.types.type_inspection import runtime_class
 from casty_trio._wire.serialization.types.type_names import SCALARS
