@@ -12,7 +12,7 @@ from collections.abc import Iterable, Sequence
 from itertools import accumulate
 from typing import Final
 
-from casty_trio._node.monitoring.formatting import duration_text
+from casty_trio._monitoring.formatting import duration_text
 
 GAP: Final = "  "
 

@@ -32,7 +32,7 @@ from casty_trio._client.refs import ClientRef
 from casty_trio._cluster.remote.connection import CLIENT_KINDS, PeerConnection
 from casty_trio._durable.entities.messages import Returned
 from casty_trio._durable.entities.serving.json_calls import ArgumentsFromJson, ReplyToJson
-from casty_trio._node.monitoring import requests
+from casty_trio._monitoring import requests
 from casty_trio._wire.transport import messages
 from casty_trio._wire.transport.frames import FrameKind, kind_name
 from casty_trio._workflows.handles.requests import RunRequest

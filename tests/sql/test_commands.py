@@ -12,7 +12,7 @@ from pydantic import SecretStr
 from trio.testing import MockClock
 
 from casty_trio import Entity, Workflow
-from casty_trio._node.monitoring.stored_values import message_detail
+from casty_trio._monitoring.stored_values import message_detail
 from casty_trio._stores.records import StateClaim, StateCommit, StoredMessage
 from casty_trio._stores.runs.outbox import stored_command
 from casty_trio._stores.runs.records import RunCommand, RunQuery

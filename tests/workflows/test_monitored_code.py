@@ -10,7 +10,7 @@ import sentry_sdk
 from opentelemetry.sdk.trace import ReadableSpan
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor, SpanExporter, SpanExportResult
 
-from tests.node.monitoring.traces import Traces
+from tests.monitoring.traces import Traces
 from tests.workflows.office import Job, Office, Script
 
 pytestmark = pytest.mark.anyio

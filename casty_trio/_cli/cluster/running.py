@@ -12,8 +12,8 @@ from casty_trio._base.validation import check_count
 from casty_trio._cli.cluster_options import AddCommand, create_client
 from casty_trio._cli.option_parser import limit_help
 from casty_trio._cli.output import write_json, write_lines, write_table
-from casty_trio._node.monitoring.inspector_results import RunningEntities, RunningEntity
-from casty_trio._node.monitoring.requests import MAX_ROWS
+from casty_trio._monitoring.inspector_results import RunningEntities, RunningEntity
+from casty_trio._monitoring.requests import MAX_ROWS
 
 
 def add_running_command(add: AddCommand) -> None:

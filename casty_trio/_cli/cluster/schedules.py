@@ -14,8 +14,8 @@ from casty_trio._cli.cluster_options import AddCommand, create_client
 from casty_trio._cli.entity_details import time_text
 from casty_trio._cli.option_parser import limit_help
 from casty_trio._cli.output import printable, write_json, write_lines, write_rows
-from casty_trio._node.monitoring.inspector import Inspector
-from casty_trio._node.monitoring.inspector_results import ScheduleRow
+from casty_trio._monitoring.inspector import Inspector
+from casty_trio._monitoring.inspector_results import ScheduleRow
 from casty_trio.errors import StoreUnavailableError
 
 

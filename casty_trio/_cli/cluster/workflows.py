@@ -19,11 +19,11 @@ from casty_trio._cli.cluster_options import create_client, split_entity
 from casty_trio._cli.entity_details import time_text
 from casty_trio._cli.option_parser import limit_help
 from casty_trio._cli.output import printable, write_json, write_lines, write_table
-from casty_trio._node.monitoring.formatting import count
-from casty_trio._node.monitoring.inspector_results import Workflows
-from casty_trio._node.monitoring.requests import MAX_ROWS
-from casty_trio._node.monitoring.stored_workflows import COUNTED_STATUSES, total_of
-from casty_trio._node.monitoring.workflow_filters import WorkflowFilters, WorkflowProblem, parse_filters
+from casty_trio._monitoring.formatting import count
+from casty_trio._monitoring.inspector_results import Workflows
+from casty_trio._monitoring.requests import MAX_ROWS
+from casty_trio._monitoring.workflows.stored_workflows import COUNTED_STATUSES, total_of
+from casty_trio._monitoring.workflows.workflow_filters import WorkflowFilters, WorkflowProblem, parse_filters
 from casty_trio._workflows.handles.bulk_actions import WorkflowAction, affected_statuses
 from casty_trio.errors import SettingsError, StoreUnavailableError
 

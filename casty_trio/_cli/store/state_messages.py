@@ -16,7 +16,7 @@ from casty_trio._cli.output import write_rows
 from casty_trio._cli.state import BATCH, STORE, parse_entity, use_store
 from casty_trio._durable.engine.inbox import RETRY_DELAYS
 from casty_trio._durable.shared_data import storage
-from casty_trio._node.monitoring.stored_values import as_text, plain_value
+from casty_trio._monitoring.stored_values import as_text, plain_value
 from casty_trio._stores import system_records
 from casty_trio._stores.records import StateSummary, StoredMessage
 from casty_trio._stores.state_store import MAX_ATTEMPTS, StateStore

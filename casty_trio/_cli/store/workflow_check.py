@@ -24,8 +24,8 @@ from casty_trio._cli.store.offline_gateway import offline_gateway
 from casty_trio._durable.engine.store_calls import BATCH
 from casty_trio._durable.entities.gateway import EntityGateway
 from casty_trio._durable.entities.serving.service import constructor_of
-from casty_trio._node.monitoring.formatting import count
-from casty_trio._node.monitoring.stored_workflows import StoredWorkflows, split_remedy
+from casty_trio._monitoring.formatting import count
+from casty_trio._monitoring.workflows.stored_workflows import StoredWorkflows, split_remedy
 from casty_trio._stores.runs.records import RunRow
 from casty_trio._stores.state_store import StateStore
 from casty_trio._wire.serialization.types.message_types import signature_of

@@ -16,7 +16,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import BaseRoute, Route
 
-from casty_trio._node.monitoring.inspector import Inspector
+from casty_trio._monitoring.inspector import Inspector
 from casty_trio.web._admin.arguments import parameters_hint, read_arguments, require_filter
 from casty_trio.web._admin.context import Admin
 from casty_trio.web._json_values import to_json

@@ -23,9 +23,9 @@ from starlette.responses import HTMLResponse, PlainTextResponse, RedirectRespons
 
 from casty_trio._base.env import RealEnv
 from casty_trio._base.refs.address import format_address
-from casty_trio._node.monitoring.dashboard_records import Logouts, has_ended, remember_logout
-from casty_trio._node.monitoring.inspector import check_session
-from casty_trio._node.monitoring.requests import CheckSession
+from casty_trio._monitoring.dashboard_records import Logouts, has_ended, remember_logout
+from casty_trio._monitoring.inspector import check_session
+from casty_trio._monitoring.requests import CheckSession
 from casty_trio.errors import CastyError
 from casty_trio.web._admin.context import HAS_SESSION, UNCHECKED_SESSION, Admin, base_path
 from casty_trio.web._admin.cross_site_requests import READING, is_from_other_site

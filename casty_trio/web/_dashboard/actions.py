@@ -15,10 +15,10 @@ import anyio
 from msgspec import UNSET
 from starlette.exceptions import HTTPException
 
-from casty_trio._node.monitoring.formatting import count
-from casty_trio._node.monitoring.inspector import Inspector, record_form
-from casty_trio._node.monitoring.requests import ACTION_TIMEOUT, FormState
-from casty_trio._node.monitoring.workflow_filters import parse_filters
+from casty_trio._monitoring.formatting import count
+from casty_trio._monitoring.inspector import Inspector, record_form
+from casty_trio._monitoring.requests import ACTION_TIMEOUT, FormState
+from casty_trio._monitoring.workflows.workflow_filters import parse_filters
 from casty_trio._workflows.handles.bulk_actions import refuse_empty_filters
 from casty_trio.errors import CastyError, RequestRefusedError, SettingsError
 from casty_trio.web._admin.arguments import FILTERS, require_filter

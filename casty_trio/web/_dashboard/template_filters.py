@@ -9,7 +9,7 @@ from urllib.parse import urlencode
 
 from markupsafe import Markup, escape
 
-from casty_trio._node.monitoring.formatting import DURATIONS, SIZES, Units, duration_text, in_unit, number
+from casty_trio._monitoring.formatting import DURATIONS, SIZES, Units, duration_text, in_unit, number
 
 NOTHING: Final = Markup('<span class="muted">&ndash;</span>')
 

@@ -18,7 +18,7 @@ from casty_trio import (
     OneForOneStrategy,
     Settings,
 )
-from casty_trio._node.monitoring.problem_detection import Problem, find_problems
+from casty_trio._monitoring.problem_detection import Problem, find_problems
 from casty_trio.settings import EntitySettings
 from casty_trio.testing import TestSystem
 from tests.durable.engine.tills import Sold, till

@@ -13,7 +13,7 @@ import trio
 
 from casty_trio import ActorSystem, Behavior, Behaviors, ClusteredActorSystem, PersistedEvent
 from casty_trio._durable.engine import expiry as reply_and_row_cleanup
-from casty_trio._node.monitoring.problem_detection import find_problems
+from casty_trio._monitoring.problem_detection import find_problems
 from casty_trio._stores.records import StateClaim, StateCommit, StoredMessage
 from casty_trio._stores.state_store import MAX_ATTEMPTS
 from casty_trio._stores.system_records import PROJECTIONS

@@ -23,7 +23,7 @@ from casty_trio import (
     ClusteredActorSystem,
     OneForOneStrategy,
 )
-from casty_trio._node.monitoring.stored_values import plain_value
+from casty_trio._monitoring.stored_values import plain_value
 from casty_trio._stores.records import StateClaim
 from casty_trio._stores.sqlite.runs import SqliteRuns
 from casty_trio._stores.state_store import MAX_ATTEMPTS, MessageId

@@ -10,7 +10,7 @@ from typing import Any, Generic, TypeAlias, TypeVar
 import anyio
 
 from casty_trio import ApplicationError, ClusteredActorSystem, Entity
-from casty_trio._node.monitoring.stored_values import plain_value
+from casty_trio._monitoring.stored_values import plain_value
 from casty_trio.stores import MemoryStore, StateStore
 from casty_trio.testing import TestSystem
 

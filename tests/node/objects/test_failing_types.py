@@ -4,7 +4,7 @@ import anyio
 import pytest
 
 from casty_trio import Behavior, Behaviors, Call
-from casty_trio._node.monitoring.problem_detection import find_problems
+from casty_trio._monitoring.problem_detection import find_problems
 from casty_trio.testing import Simulation, simulate
 from tests.actors.objects.desks import Desk, outcomes, read
 from tests.node.objects.places import desk_of

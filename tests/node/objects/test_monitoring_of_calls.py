@@ -10,7 +10,7 @@ import pytest
 from casty_trio import Actor, Behavior, Behaviors, Call, ServiceKey, reentrant
 from casty_trio._actors.metrics.reports import TypeReport
 from casty_trio._cli.entity_details import entity_lines
-from casty_trio._node.monitoring.problem_detection import Problem, find_problems
+from casty_trio._monitoring.problem_detection import Problem, find_problems
 from casty_trio.testing import TestSystem
 from tests.helpers.event_loops import long_on_asyncio
 from tests.web.dashboard.test_pages import browser, words

@@ -10,7 +10,7 @@ import trio
 from msgspec.structs import replace
 from trio.testing import MockClock
 
-from casty_trio._node.monitoring import stored_jobs
+from casty_trio._monitoring.workflows import stored_jobs
 from casty_trio._stores.runs.records import MAX_PAGE_BYTES, RunCommand
 from tests.stores.runs.rows import TAKE, commit, empty_store, start
 

@@ -14,7 +14,7 @@ from playwright.sync_api import Page, expect
 from casty_trio import Every
 from casty_trio.errors import ActorFailedError
 from tests.helpers.browser import page as page
-from tests.node.monitoring.jobs import Nightly, Scan
+from tests.monitoring.jobs import Nightly, Scan
 from tests.stores.postgres import postgres_server
 from tests.web.dashboard.mail import run_job, send_invoice, send_reminder
 from tests.web.dashboard.nodes import TOKEN, Nodes, running_nodes
@@ -143,7 +143,7 @@ def test_a_member_is_drained_after_a_confirmation(nodes: Nodes, page: Page) -> N
 
 
 def test_typed_limit_outlasts_updates_and_the_pages_of_jobs_fit_a_phone(tmp_path: Path, page: Page) -> None:
-    with running_nodes(tmp_path, 1, "tests.node.monitoring.jobs:serve_all") as node:
+    with running_nodes(tmp_path, 1, "tests.monitoring.jobs:serve_all") as node:
         log_in(page, node)
         url, queues = node.urls["n1"], page.get_by_role("region", name="Queues")
         findings = watch(page, url)
@@ -281,7 +281,7 @@ def test_store_that_is_away_and_paused_updates_are_named(node: Nodes, page: Page
 def test_double_click_and_logout_count_on_all_nodes_of_a_postgres_store(tmp_path: Path, page: Page) -> None:
     with (
         postgres_server(fsync=False) as server,
-        running_nodes(tmp_path, 2, "tests.node.monitoring.jobs:serve_all", server.get_uri()) as nodes,
+        running_nodes(tmp_path, 2, "tests.monitoring.jobs:serve_all", server.get_uri()) as nodes,
     ):
         page.goto(f"{nodes.urls['n1']}login")
         page.get_by_label("Admin token").fill(TOKEN)
@@ -304,7 +304,7 @@ def test_double_click_and_logout_count_on_all_nodes_of_a_postgres_store(tmp_path
 
 
 def test_question_about_limits_refuses_a_typo_forgets_it_and_keeps_the_focus(tmp_path: Path, page: Page) -> None:
-    with running_nodes(tmp_path, 1, "tests.node.monitoring.jobs:serve_all") as node:
+    with running_nodes(tmp_path, 1, "tests.monitoring.jobs:serve_all") as node:
         log_in(page, node)
         page.goto(f"{node.urls['n1']}queues")
         limit, question = page.get_by_label("In the whole cluster"), page.get_by_role("dialog")

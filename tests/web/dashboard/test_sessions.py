@@ -9,7 +9,7 @@ import pytest
 
 from casty_trio import ClusterClient, ClusteredActorSystem, web
 from casty_trio._base.env import RealEnv
-from casty_trio._node.monitoring import dashboard_records
+from casty_trio._monitoring import dashboard_records
 from casty_trio.settings import AccessSettings
 from casty_trio.testing import Simulation, TestSystem
 from tests.cluster.membership.simulated_clusters import cluster, run

@@ -17,7 +17,7 @@ import pydantic
 import pytest
 
 from casty_trio import ActorRef, Entity, message
-from casty_trio._node.monitoring.stored_values import plain_value
+from casty_trio._monitoring.stored_values import plain_value
 from casty_trio._wire.serialization.codec import Codec
 from casty_trio._wire.serialization.encoded_message import EncodedMessage
 from casty_trio.errors import DecodeError, EncodeError

@@ -11,7 +11,7 @@ from pydantic import SecretBytes, SecretStr
 from casty_trio import ApplicationError, Workflow, job, step
 from casty_trio.errors import CastyError
 from casty_trio.testing import TestSystem
-from tests.node.monitoring.traces import Traces
+from tests.monitoring.traces import Traces
 
 pytestmark = pytest.mark.anyio
 

@@ -90,7 +90,7 @@ MUTANTS = [
     mutant(
         "J4-paused-child",
         "only the parent of a paused child is examined",
-        "node/monitoring/test_held_up_workflows.py::test_paused_child_is_a_problem_of_the_queue_and_the_schedule",
+        "monitoring/test_held_up_workflows.py::test_paused_child_is_a_problem_of_the_queue_and_the_schedule",
         ("find_paused_children", "range(MAX_GENERATIONS)", "range(1)"),
     ),
     mutant(

@@ -6,49 +6,49 @@ MUTANTS = [
     mutant(
         "M1",
         "a caller can invent the label of a method",
-        "node/monitoring/test_prometheus.py::test_metrics_contain_nothing_that_a_caller_has_sent",
+        "monitoring/test_prometheus.py::test_metrics_contain_nothing_that_a_caller_has_sent",
         ("_count_by_method", "meter.method(OTHER)", "meter.method(message.method)"),
     ),
     mutant(
         "M2",
         "a stored message loses its trace",
-        "node/monitoring/test_traces_of_entities.py::test_one_trace_leads_from_fastapi_through_two_nodes_and_the_store",
+        "monitoring/test_traces_of_entities.py::test_one_trace_leads_from_fastapi_through_two_nodes_and_the_store",
         ("StateCodec.encode_message", "context is None", "True"),
     ),
     mutant(
         "M2-baggage",
         "a handler does not get the baggage of its message",
-        "node/monitoring/test_baggage.py::test_method_sees_the_baggage_of_its_caller_and_passes_it_on",
+        "monitoring/test_baggage.py::test_method_sees_the_baggage_of_its_caller_and_passes_it_on",
         ("_context_after", "cause.baggage", "''"),
     ),
     mutant(
         "M2-workflow",
         "a workflow forgets the trace of its start",
-        "node/monitoring/test_workflows.py::test_steps_and_calls_belong_to_the_trace_of_the_start_also_on_the_next_node",
+        "monitoring/test_workflows.py::test_steps_and_calls_belong_to_the_trace_of_the_start_also_on_the_next_node",
         ("RunHandle._start", "runtime.tracer.current()", "None"),
     ),
     mutant(
         "M2-inherited",
         "an actor stays in the span of the code that has started it",
-        "node/monitoring/test_traces_of_behaviors.py::test_actor_keeps_no_span_of_its_spawner_or_of_an_earlier_message",
+        "monitoring/test_traces_of_behaviors.py::test_actor_keeps_no_span_of_its_spawner_or_of_an_earlier_message",
         ("ActorCell.run", "leave_trace()", "pass"),
     ),
     mutant(
         "M2-endless",
         "a chain of timers is one endless trace",
-        "node/monitoring/test_traces_of_entities.py::test_chain_of_timers_is_cut_into_traces_of_a_minute",
+        "monitoring/test_traces_of_entities.py::test_chain_of_timers_is_cut_into_traces_of_a_minute",
         ("Tracer._is_far", "MAX_CHAIN_DURATION", "LAST_TIME"),
     ),
     mutant(
         "M2-store",
         "the queries of the store make traces",
-        "node/monitoring/test_traces_of_entities.py::test_store_with_an_instrumented_driver_makes_no_spans",
+        "monitoring/test_traces_of_entities.py::test_store_with_an_instrumented_driver_makes_no_spans",
         ("untraced", "not _is_imported()", "True"),
     ),
     mutant(
         "M3",
         "a client that may inspect may also act",
-        "node/monitoring/test_cluster_inspection.py::test_client_needs_one_permission_to_inspect_and_another_to_act",
+        "monitoring/test_cluster_inspection.py::test_client_needs_one_permission_to_inspect_and_another_to_act",
         (
             "InspectionService._check_permission",
             "allows(access.client_inspect) and (not is_action)",
@@ -94,7 +94,7 @@ MUTANTS = [
     mutant(
         "M3-silent",
         "a reply waits for a frozen member",
-        "node/monitoring/test_cluster_inspection.py::test_silent_member_delays_no_reply_and_changes_no_counter",
+        "monitoring/test_cluster_inspection.py::test_silent_member_delays_no_reply_and_changes_no_counter",
         ("ClusterView._part", "timeout", "5.0"),
     ),
     mutant(
@@ -106,19 +106,19 @@ MUTANTS = [
     mutant(
         "M4",
         "a stored secret is shown",
-        "node/monitoring/test_secrets.py::test_secrets_are_masked_at_any_depth_and_nothing_else_is",
+        "monitoring/test_secrets.py::test_secrets_are_masked_at_any_depth_and_nothing_else_is",
         ("_secret_wrapper", "MarkedSecret(secret.get_secret_value())", "secret.get_secret_value()"),
     ),
     mutant(
         "M5",
         "the series of different workers have the same labels",
-        "node/monitoring/test_prometheus.py::test_each_series_has_the_label_of_its_node",
+        "monitoring/test_prometheus.py::test_each_series_has_the_label_of_its_node",
         ("ReportCollector.collect", "report.node_id", "report.system"),
     ),
     mutant(
         "M6",
         "failed jobs stay recent forever",
-        "node/monitoring/test_undone_work.py::test_type_is_a_problem_while_its_recent_jobs_mostly_fail",
+        "monitoring/test_undone_work.py::test_type_is_a_problem_while_its_recent_jobs_mostly_fail",
         ("WorkflowMeter.recently_ended", "before[status]", "0"),
     ),
 ]
