@@ -1,6 +1,16 @@
 """The actor of one entity, and the `PausedEntity` that keeps its messages while it stops.
 
-`local_entities` has the table of their states.
+`local_entities` has the table of their states. The cause of a planned stop decides whether the actor may still continue:
+
+| Cause | Recorded in | A new message cancels the stop |
+| --- | --- | --- |
+| automatic passivation | `HostedEntity.paused`, and none of the below | yes |
+| the entity's own request | `PausedEntity.requested` | only if an open ask or a running call may need it |
+| its shard leaves this node | `EntityChildren.is_draining` | no |
+| its messages are refused | `PausedEntity.refusal` | no |
+
+If several causes apply, the lowest row decides. `_actors.hosting.hosted_actor` describes how the stop then waits for open
+work, and `move_preparation` how a shard comes to rest before it moves.
 """
 
 from __future__ import annotations
