@@ -11,8 +11,6 @@ from ipaddress import ip_address
 from typing import TypeVar
 
 import anyio
-import anyio.lowlevel
-import anyio.to_thread
 from anyio.abc import ByteStream
 
 T = TypeVar("T")
