@@ -37,7 +37,7 @@ def test_healthy_nodes_do_the_work_during_a_long_loss(seed: int) -> None:
     assert figures["checks during a loss"] > 0
 
 
-@pytest.mark.parametrize("seed", [186, 266], ids=["stays alone", "accepts old requests to join"])
+@pytest.mark.parametrize("seed", [1716, 266], ids=["stays alone", "accepts old requests to join"])
 def test_lone_node_that_is_replaced_during_a_pause_starts_no_step(seed: int) -> None:
     """F1. In these seeds, the first node is paused directly after a commit, before the others have joined."""
     assert run_plan(jobs, SWARM.plan(seed)).figures["runs of lost nodes"] > 0
