@@ -412,6 +412,8 @@ class Peer:
 
         unsent = connection.link.take_unsent()
         self.resender.on_disconnected(connection.link, connection.handled)
+        if connection.link.is_goodbye_unanswered and not self._peers.leaving:  # after a leave, `close` gives them up
+            self.resender.give_up("this node joins again as a new member")
         uid = connection.link.peer.uid
         held = [held for kind, body in unsent if kind in RESENDABLE and (held := self._requeue(kind, bytes(body), uid))]
         self.connection = None

@@ -232,6 +232,12 @@ MUTANTS = [
         ("Resender.on_handled", "number >= handled", "number > handled"),
     ),
     mutant(
+        "W5-goodbye",
+        "a node that is cut off loses its last tells without a warning",
+        "cluster/remote/test_resender.py::test_last_tells_cause_a_warning_only_if_the_goodbye_is_unanswered",
+        ("Resender.on_disconnected", "link.is_goodbye_unanswered", "False"),
+    ),
+    mutant(
         "W5-pong",
         "a PONG confirms messages that the receiver has ignored",
         "wire/transport/test_confirmations.py::test_no_pong_confirms_messages_that_the_receiver_has_given_up",
