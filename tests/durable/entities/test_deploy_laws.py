@@ -44,7 +44,7 @@ class Release:
     removed: tuple[tuple[int, str], ...] = ()
     renames: tuple[tuple[str, str], ...] = ()
     members: tuple[str, ...] = ("NEW", "PAID")
-    cls: str = "Order"
+    cls: str = "DeployedOrder"  # a rename is not noticed while another test module defines a class with the old name
     state: str = "State"
     has_name: bool = False
     has_message: bool = False
@@ -63,7 +63,7 @@ def renamer(old, new):
     status: Status = Status.NEW
     {"; ".join(f"{name}: int = 0" for _, name in self.fields)}
 
-class {self.cls}(Entity[{self.state}]{", name='Order'" if self.has_name else ""}):
+class {self.cls}(Entity[{self.state}]{", name='DeployedOrder'" if self.has_name else ""}):
     async def store(self, value: int) -> None:
         self.state.status = Status.PAID
         for _, name in {self.fields}:
@@ -82,11 +82,11 @@ class {self.cls}(Entity[{self.state}]{", name='Order'" if self.has_name else ""}
             "swap": replace(self, fields=(*others, new), removed=(*self.removed, chosen), has_message=True),
             "upcast": replace(self, fields=renamed, renames=(*self.renames, (chosen[1], new[1])), has_message=True),
             "append member": replace(self, members=(*self.members, f"M{number}")),
-            "rename class with name": replace(self, cls=f"Order{number}", has_name=True),
+            "rename class with name": replace(self, cls=f"DeployedOrder{number}", has_name=True),
             "rename state with name": replace(self, state=f"State{number}", has_message=True),
             "rename": replace(self, fields=renamed),
             "insert member": replace(self, members=(f"M{number}", *self.members)),
-            "rename class": replace(self, cls=f"Order{number}", has_name=False),
+            "rename class": replace(self, cls=f"DeployedOrder{number}", has_name=False),
             "rename state": replace(self, state=f"State{number}", has_message=False, removed=(), renames=()),
         }[step]
 

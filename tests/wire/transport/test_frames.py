@@ -143,7 +143,7 @@ def test_declared_length_allocates_no_memory() -> None:
 
 
 def test_groups_of_frame_kinds_do_not_overlap() -> None:
-    assert (sorted(HANDSHAKE_KINDS), sorted(CONTROL_KINDS)) == ([1, 2, 3, 4, 5], [*range(8, 19)])
+    assert (sorted(HANDSHAKE_KINDS), sorted(CONTROL_KINDS)) == ([1, 2, 3, 4, 5], [*range(8, 20)])
     assert sorted(MESSAGE_KINDS) == [*range(32, 40), *range(41, 50), 51, 52, 54, 55, 56, 58, *range(64, 69)]
     assert not HANDSHAKE_KINDS & RUNNING_KINDS
     assert not CONTROL_KINDS & MESSAGE_KINDS
