@@ -11,12 +11,13 @@ from tests.helpers.event_loops import long_on_asyncio
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock"), long_on_asyncio]
 
+# A rename is not noticed while the process defines a class with the old name, and other test modules define `Account`.
 ACCOUNT = """
 @dataclass
 class Money:
     balance: int = 0
 
-class Account(Entity[Money]):
+class StoredAccount(Entity[Money]):
     async def use(self) -> int:
         self.state.balance += 100
         return self.state.balance
@@ -75,10 +76,10 @@ async def test_field_beside_a_removed_one_needs_removed_fields(store: MemoryStor
 async def test_renamed_class_is_refused_until_it_has_a_name(store: MemoryStore) -> None:
     """W16."""
     await deploy(store, ACCOUNT)
-    renamed = ACCOUNT.replace("Account", "Wallet")
-    with pytest.raises(UsageError, match='write name="Account"'):
+    renamed = ACCOUNT.replace("StoredAccount", "Wallet")
+    with pytest.raises(UsageError, match='write name="StoredAccount"'):
         await deploy(store, renamed)
-    assert await deploy(store, renamed.replace("[Money]", '[Money], name="Account"')) == 200
+    assert await deploy(store, renamed.replace("[Money]", '[Money], name="StoredAccount"')) == 200
     assert await deploy(store, renamed.replace("[Money]", '[Money], name="Wallet"')) == 100
 
 
@@ -177,15 +178,15 @@ async def test_rollback_returns_to_a_type_without_states(store: MemoryStore) -> 
 
 async def test_new_type_may_resemble_one_that_is_still_defined(store: MemoryStore) -> None:
     await deploy(store, ACCOUNT)
-    module = load(ACCOUNT + "class Savings(Account): pass")
+    module = load(ACCOUNT + "class Savings(StoredAccount): pass")
     async with running(store, module.Savings) as system:
         assert await system.entity(module.Savings, "ann").use() == 100
 
 
 async def test_second_service_adds_its_first_type_to_a_shared_store(store: MemoryStore) -> None:
     await deploy(store, ACCOUNT)
-    assert await deploy(store, ACCOUNT.replace("Account", "Points"), module="deployed_beside") == 100
-    assert await deploy(store, RENAMED_FIELD.replace("Account", "Mail").replace("def read", "def peek")) == 100
+    assert await deploy(store, ACCOUNT.replace("StoredAccount", "Points"), module="deployed_beside") == 100
+    assert await deploy(store, RENAMED_FIELD.replace("StoredAccount", "Mail").replace("def read", "def peek")) == 100
 
 
 async def test_state_gets_a_second_class_with_the_same_name(store: MemoryStore) -> None:
@@ -206,7 +207,7 @@ async def test_refused_release_is_not_recorded_for_its_other_types(store: Memory
 async def test_find_returns_nothing_that_a_refused_release_has_misread(store: MemoryStore) -> None:
     await deploy(store, ACCOUNT)
     found = []
-    cls = load(RENAMED_FIELD).Account
+    cls = load(RENAMED_FIELD).StoredAccount
     with pytest.raises(UsageError, match="balance is gone"):
         async with running(store, cls) as system:
             found += [each async for each in system.find(cls)]
