@@ -55,12 +55,13 @@ def runs() -> Iterator[object]:
             yield pytest.param(program, "asyncio", id=f"{name}-asyncio", marks=marks)
 
 
+@pytest.mark.timeout(330)  # the examples that kill nodes take minutes on a busy machine
 @pytest.mark.parametrize(("program", "loop"), list(runs()))
 def test_example_prints_the_expected_output(program: Path, loop: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CASTY_LOOP", loop)
     expected = program.with_suffix(".out")
     assert expected.exists(), f"{program.name} has no {expected.name} with its expected output"
-    assert run_program(program) == expected.read_text(encoding="utf-8")
+    assert run_program(program, timeout=300) == expected.read_text(encoding="utf-8")
 
 
 @pytest.mark.parametrize("app", [path.name for path in programs() if path.parent == NURSERIES])

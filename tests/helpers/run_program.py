@@ -6,7 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-TIMEOUT = 100.0  # seconds; most programs take a few, but those that kill nodes take a minute on a busy machine
+TIMEOUT = 100.0  # seconds; most programs take a few
 
 # These libraries import and prepare much at their first use. On a busy machine, that takes long enough for a warning.
 AGENT_LIBRARIES = re.compile(r"^from (pydantic_ai|agents|langgraph)\b", re.MULTILINE)
@@ -22,7 +22,7 @@ def without_declined_workflows(log: str) -> str:
     return DECLINED.sub("", log)
 
 
-def run_program(program: Path, *arguments: str) -> str:
+def run_program(program: Path, *arguments: str, timeout: float = TIMEOUT) -> str:
     """Run a Python file to its end. Fails if it has an error, hangs, or writes to standard error."""
     command = [sys.executable, "-W", "error", str(program), *arguments]
     environment = {**os.environ, "PYTHONIOENCODING": "utf-8", "PYTHONUNBUFFERED": "1"}
@@ -38,7 +38,7 @@ def run_program(program: Path, *arguments: str) -> str:
         start_new_session=True,
     ) as process:
         try:
-            output, errors = process.communicate(timeout=TIMEOUT)
+            output, errors = process.communicate(timeout=timeout)
         except subprocess.TimeoutExpired:
             os.killpg(process.pid, 9)
             output, errors = process.communicate()

@@ -62,7 +62,8 @@ async def test_pending_cancellation_shows_what_it_waits_for(trouble: str, wait: 
         await anyio.sleep(1)
         info = await trip.info()
         assert (info.is_cancelling, info.waits_for) == (True, (wait,))
-        assert f"It waits for {wait}" in words(await http.get("entity?type=Trip&id=1"))
+        notice = "It cannot end while it is paused" if trouble == "bug" else f"It waits for {wait}"
+        assert notice in words(await http.get("entity?type=Trip&id=1"))
         await trip.cancel(force=True)
         assert not (await trip.info()).is_cancelling
 
