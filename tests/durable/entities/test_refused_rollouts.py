@@ -30,7 +30,7 @@ pytestmark = [pytest.mark.anyio, long_on_asyncio]
 
 
 async def deposit(store: str | PostgresStore, source: str, method: str = "use") -> int:
-    cls = load(source).Account
+    cls = load(source).StoredAccount
     async with ClusteredActorSystem("shop", store=store) as system:
         system.serve(cls)
         return await getattr(system.entity(cls, "ann"), method)()
@@ -47,7 +47,7 @@ async def test_copy_has_the_records_of_its_source_and_not_those_of_its_target(tm
     source, target, backup = str(tmp_path / "shop.db"), new_database(), str(tmp_path / "backup.db")
     await deposit(source, ACCOUNT)
     async with ClusteredActorSystem("shop", store=target) as system:  # it has only created the tables and a record
-        system.serve(cls := load(RENAMED_FIELD).Account)
+        system.serve(cls := load(RENAMED_FIELD).StoredAccount)
         assert not [each async for each in system.find(cls)]
 
     for pair in ((source, target), (target, backup)):
@@ -68,7 +68,7 @@ async def test_store_without_a_record_is_protected_after_one_start(tmp_path: Pat
     await deposit(path := str(tmp_path / "shop.db"), ACCOUNT)
     store = parse_store(path)
     await store.open()
-    assert await store.delete("served type", "Account")
+    assert await store.delete("served type", "StoredAccount")
     await store.close()
 
     assert await deposit(path, ACCOUNT, "read") == 100
@@ -82,7 +82,7 @@ async def node(folder: Path, source: str, store: str) -> AsyncIterator[Process]:
     (folder / "deployed.py").write_text(IMPORTS + source, encoding="utf-8")
     options = ["--system", "shop", "--store", store, "--ready-file", "ready"]
     with (folder / "log").open("wb") as log:
-        command = [sys.executable, "-m", "casty_trio", "node", "deployed:Account", *options]
+        command = [sys.executable, "-m", "casty_trio", "node", "deployed:StoredAccount", *options]
         async with await anyio.open_process(command, cwd=folder, stdout=DEVNULL, stderr=log) as process:
             try:
                 yield process
@@ -95,7 +95,7 @@ async def node(folder: Path, source: str, store: str) -> AsyncIterator[Process]:
 async def test_rollout_with_a_renamed_field_ends_at_its_first_node_and_succeeds_after_the_cure(tmp_path: Path) -> None:
     """W16."""
     store = new_database()
-    account = load(ACCOUNT).Account
+    account = load(ACCOUNT).StoredAccount
     balances = Counter[str]()
 
     async def deposit_to_all(client: ClusterClient, method: str = "use") -> None:
