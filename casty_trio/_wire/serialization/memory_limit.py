@@ -96,7 +96,7 @@ class MemoryLimit:
         body = memoryview(body)  # the body of a frame cannot be sliced itself
         allowed = self.max_bytes / MIN_CONTAINER
         containers, position = _count_containers(body, FIRST_ITEMS, allowed)
-        # This also counts bytes inside strings and numbers, but it is a hundred times faster than parsing.
+        # This also counts bytes inside strings and numbers, but it is much faster than parsing.
         containers += len(bytes(body[position:]).translate(None, _OTHER_BYTES))
         if containers > allowed and _count_containers(body, len(body), allowed)[0] > allowed:
             raise error(self._reason(name))

@@ -115,7 +115,7 @@ class SharedSecret(Authenticator):
 
         A token is an HMAC. It does not reveal the secret, and is useless in a handshake.
         """
-        # 0.1.0 has logged its tokens. They were derived with another text, so old logs open nothing.
+        # The text must differ from that of 0.1.0, whose logs contain its tokens.
         macs = [keyed.copy() for keyed in self._keyed]
         for mac in macs:
             mac.update(b"casty_trio token 2 of the admin app")

@@ -1,6 +1,6 @@
 """Keeps the tells for durable entities that are not running, while the store is unavailable (D5).
 
-An entity that waits for its state takes forty times the memory of a small tell, and cannot be passivated. So when many
+An entity that waits for its state takes far more memory than a small tell, and cannot be passivated. So when many
 actors of the node wait for the store, a tell is *parked* instead of starting its entity. No parked tell is dropped for lack
 of room. It moves with its shard, like a message in a mailbox.
 """
