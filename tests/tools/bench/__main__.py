@@ -26,7 +26,7 @@ from tests.tools.bench.results import PUBLISHED, Results, load, save
 from tests.tools.bench.runner import PACKAGE, ROOT, Run, best_of_core_counts, drop_unpaired_runs, run_program, take_turns
 
 ROUNDS = 7
-"""The default, and the minimum for published figures. With three rounds, a ratio has varied from 0.51 to 0.94."""
+"""The default, and the minimum for published figures. With three rounds, a ratio can vary by a factor of two."""
 
 
 def parse(arguments: list[str]) -> argparse.Namespace:

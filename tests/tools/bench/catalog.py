@@ -164,6 +164,8 @@ TABLES: Mapping[str, Sequence[Row]] = {
         Row("... one caller", "kept_ask_per_s", KINDS),
         Row("A service by its key, 64 callers", "key_ask_64_per_s", KINDS),
         Row("... one caller", "key_ask_per_s", KINDS),
+        Row("Sharded actors without encryption, 64 callers", "unencrypted_ask_64_per_s", KINDS),
+        Row("... one caller", "unencrypted_ask_per_s", KINDS),
     ),
     "Calls per second, by kind": (
         Row("A method without `await`", "call_64_per_s", {OURS: CALLS[OURS]}),

@@ -26,7 +26,7 @@ import psycopg
 from casty_trio import ClusterClient, ClusteredActorSystem, Queue, Workflow, step
 from tests.stores.postgres import postgres_server, query
 from tests.tools.bench.programs.measuring import BACKLOGS, JOBS, Result, check, print_result, resident_kib, run
-from tests.tools.bench.programs.serving import server
+from tests.tools.bench.programs.serving import SECRET, server
 from tests.tools.bench.programs.waiting_workflows import Approval, Waiting
 
 LIMIT = 10
@@ -127,7 +127,7 @@ class Backlog:
 async def open_backlog(store: str, count: int, *, many_keys: bool) -> AsyncGenerator[Backlog]:
     with server("-m", "tests.tools.bench.programs.backlog", "serve", store) as line:
         port, process = map(int, line.split())
-        async with ClusterClient([("127.0.0.1", port)], "bench") as client:
+        async with ClusterClient([("127.0.0.1", port)], "bench", secret=SECRET) as client:
             check((await client.queues.info(Job)).queued, count)
             await client.workflow(Waiting, id_of(0)).send(Approval(10))  # the copies are real workflows
             check(await client.workflow(Waiting, id_of(0)).result(), 11)
@@ -154,7 +154,7 @@ async def measure(stores: dict[str, tuple[str, int]], jobs: int, *, many_keys: b
 
 async def serve(store: str) -> None:
     """Run the node, and print its port and its process id."""
-    async with ClusteredActorSystem("bench", "127.0.0.1", 0, "node-1", store=store, insecure=True) as system:
+    async with ClusteredActorSystem("bench", "127.0.0.1", 0, "node-1", store=store, secret=SECRET) as system:
         system.serve(Job)
         system.serve(Waiting)
         await system.wait_for(1)

@@ -14,7 +14,7 @@ import anyio.lowlevel
 from casty_trio import ClusterClient, ClusteredActorSystem, Entity
 from tests.tools.bench.programs.calls import measure_counters
 from tests.tools.bench.programs.measuring import Result, print_result, run
-from tests.tools.bench.programs.serving import new_store, server
+from tests.tools.bench.programs.serving import SECRET, new_store, server
 
 
 @dataclass
@@ -34,7 +34,7 @@ class Counter(Entity[Total]):
 
 
 async def measure(port: int, *, with_options: bool) -> Result:
-    async with ClusterClient([("127.0.0.1", port)], "bench") as client:
+    async with ClusterClient([("127.0.0.1", port)], "bench", secret=SECRET) as client:
 
         async def call_method(counter: str, key: str | None) -> int:
             return await client.entity(Counter, counter, idempotency_key=key).add(1)
@@ -51,7 +51,7 @@ async def measure(port: int, *, with_options: bool) -> Result:
 
 async def serve(store: str) -> None:
     """Run the node, and print its port."""
-    async with ClusteredActorSystem("bench", "127.0.0.1", 0, "node-1", store=store, insecure=True) as system:
+    async with ClusteredActorSystem("bench", "127.0.0.1", 0, "node-1", store=store, secret=SECRET) as system:
         system.serve(Counter)
         await system.wait_for(1)
         print(system.address.port, flush=True)

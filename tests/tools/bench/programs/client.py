@@ -9,14 +9,14 @@ from casty_trio import ActorRef, ClusterClient, ShardEnvelope
 from tests.tools.bench.programs.counting import NUM_SHARDS, SHARD_TYPE, SYSTEM, Add, Get, Message
 from tests.tools.bench.programs.measuring import Result, print_result, run
 from tests.tools.bench.programs.remote_calls import concurrent, sequential, tells, warm_up
-from tests.tools.bench.programs.serving import server
+from tests.tools.bench.programs.serving import SECRET, server
 
 NODE = "tests.tools.bench.programs.node"
 
 
 async def measure(port: int) -> None:
     result: Result = {}
-    async with ClusterClient(contact_points=[("127.0.0.1", port)], system_name=SYSTEM) as client:
+    async with ClusterClient(contact_points=[("127.0.0.1", port)], system_name=SYSTEM, secret=SECRET) as client:
         counters: ActorRef[ShardEnvelope[Message]] = client.entity_ref(SHARD_TYPE, num_shards=NUM_SHARDS)
 
         async def ask(entity: str) -> int:

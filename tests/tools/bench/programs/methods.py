@@ -12,7 +12,7 @@ from casty_trio import Actor, ActorSystem, Behavior, Behaviors, Call, ClusterCli
 from tests.tools.bench.programs.counting import NUM_SHARDS, SHARD_TYPE, SYSTEM
 from tests.tools.bench.programs.measuring import ASKS, TELLS, WARM_UP, Result, check, print_result, run, timed
 from tests.tools.bench.programs.remote_calls import concurrent, sequential
-from tests.tools.bench.programs.serving import server
+from tests.tools.bench.programs.serving import SECRET, server
 
 
 class Counter(Actor):
@@ -47,7 +47,7 @@ async def local() -> None:
 
 
 async def serve() -> None:
-    async with ClusteredActorSystem(SYSTEM, "127.0.0.1") as system:
+    async with ClusteredActorSystem(SYSTEM, "127.0.0.1", secret=SECRET) as system:
         system.spawn(Behaviors.sharded(counter, num_shards=NUM_SHARDS), SHARD_TYPE)
         await system.wait_for(1)
         print(system.address.port, flush=True)
@@ -56,7 +56,7 @@ async def serve() -> None:
 
 async def remote(port: int) -> None:
     result: Result = {}
-    async with ClusterClient([("127.0.0.1", port)], SYSTEM) as client:
+    async with ClusterClient([("127.0.0.1", port)], SYSTEM, secret=SECRET) as client:
 
         @cache
         def proxy(name: str) -> Counter:

@@ -21,7 +21,7 @@ import anyio
 from casty_trio import Actor, ClusterClient, ClusteredActorSystem, job
 from tests.tools.bench.programs.calls_casty_trio import Counter
 from tests.tools.bench.programs.measuring import WORKFLOW_STEPS, Result, check, print_result, run
-from tests.tools.bench.programs.serving import new_store, server
+from tests.tools.bench.programs.serving import SECRET, new_store, server
 from tests.tools.bench.programs.workflows import Steps
 
 MODULE = "tests.tools.bench.programs.mixed_load"
@@ -91,7 +91,7 @@ async def mean_ms(operation: Callable[[], Awaitable[object]]) -> float:
 
 
 async def measure(port: int, *, with_plain_jobs: bool) -> Result:
-    async with ClusterClient([("127.0.0.1", port)], "bench") as client:
+    async with ClusterClient([("127.0.0.1", port)], "bench", secret=SECRET) as client:
 
         async def run_job(function: Any) -> None:
             starter: Any = client.job(function)
@@ -121,7 +121,7 @@ async def keep_busy(scorer: Scorer) -> None:
 
 async def serve_with_load(store: str, load: str) -> None:
     """Run the node that has the load, and print its port."""
-    async with ClusteredActorSystem("bench", store=store, insecure=True) as system, anyio.create_task_group() as tasks:
+    async with ClusteredActorSystem("bench", store=store, secret=SECRET) as system, anyio.create_task_group() as tasks:
         served: list[Any] = [Counter, Steps, async_job, plain_job, process_job, compute_in_thread, compute_in_process]
         for each in served:
             system.serve(each)
@@ -142,7 +142,7 @@ async def serve_with_load(store: str, load: str) -> None:
 
 async def serve_without_load(store: str) -> None:
     """Run a second node, which serves only one plain job."""
-    async with ClusteredActorSystem("bench", store=store, insecure=True) as system:
+    async with ClusteredActorSystem("bench", store=store, secret=SECRET) as system:
         system.serve(other_node_job)
         print(system.address.port, flush=True)
         await anyio.sleep_forever()

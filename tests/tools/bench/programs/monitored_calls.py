@@ -21,7 +21,7 @@ from casty_trio.settings import ActorSettings, TraceSettings
 from tests.tools.bench.programs.calls import Operation, rates
 from tests.tools.bench.programs.calls_casty_trio import Counter
 from tests.tools.bench.programs.measuring import CALLERS, Result, print_result, run
-from tests.tools.bench.programs.serving import new_store, server
+from tests.tools.bench.programs.serving import SECRET, new_store, server
 
 VARIANTS = ("plain", "metrics", "traces")
 
@@ -35,7 +35,7 @@ async def measure(ports: dict[str, int]) -> Result:
     async with AsyncExitStack() as stack:
         variants: dict[str, list[Operation]] = {}
         for name, port in ports.items():
-            client = ClusterClient([("127.0.0.1", port)], "bench", settings=settings_for(name))
+            client = ClusterClient([("127.0.0.1", port)], "bench", secret=SECRET, settings=settings_for(name))
             await stack.enter_async_context(client)
             variants[f"{name}_per_s"] = [partial(client.entity(Counter, str(number)).add, 1) for number in range(CALLERS)]
         return await rates(variants)
@@ -44,7 +44,7 @@ async def measure(ports: dict[str, int]) -> Result:
 async def serve(variant: str, store: str) -> None:
     """Run a node, and print its port."""
     async with ClusteredActorSystem(
-        "bench", "127.0.0.1", 0, "node-1", store=store, insecure=True, settings=settings_for(variant)
+        "bench", "127.0.0.1", 0, "node-1", store=store, secret=SECRET, settings=settings_for(variant)
     ) as system:
         system.serve(Counter)
         await system.wait_for(1)

@@ -6,6 +6,8 @@ import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+SECRET = "the secret of the benchmarks, which encrypts their connections"
+
 
 @contextmanager
 def server(*arguments: str) -> Iterator[str]:

@@ -12,6 +12,7 @@ from casty_trio import Actor, ActorSystem, Behavior, Behaviors, Call, ClusterCli
 from tests.tools.bench.programs.counting import SHARD_TYPE, SYSTEM
 from tests.tools.bench.programs.measuring import run
 from tests.tools.bench.programs.reading import check_items, measure_stream, port_of
+from tests.tools.bench.programs.serving import SECRET
 
 
 class Numbers(Actor):
@@ -38,7 +39,7 @@ async def serve(cls: type[Numbers]) -> None:
     def numbers(entity_id: str) -> Behavior[Call[Numbers]]:
         return Behaviors.of(cls)
 
-    async with ClusteredActorSystem(SYSTEM, "127.0.0.1") as system:
+    async with ClusteredActorSystem(SYSTEM, "127.0.0.1", secret=SECRET) as system:
         system.spawn(Behaviors.sharded(numbers), SHARD_TYPE)
         await system.wait_for(1)
         print(system.address.port, flush=True)
@@ -46,7 +47,7 @@ async def serve(cls: type[Numbers]) -> None:
 
 
 async def remote(cls: type[Numbers], port: int, link: str) -> None:
-    async with ClusterClient([("127.0.0.1", port)], SYSTEM) as client:
+    async with ClusterClient([("127.0.0.1", port)], SYSTEM, secret=SECRET) as client:
         await measure(client, client.proxy(cls, client.entity_ref(SHARD_TYPE, "a")), link)
 
 

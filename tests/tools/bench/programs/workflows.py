@@ -13,7 +13,7 @@ import anyio
 from casty_trio import ClusterClient, ClusteredActorSystem, Workflow, step
 from tests.tools.bench.programs.calls import measure_workflows
 from tests.tools.bench.programs.measuring import WORKFLOW_STEPS, Result, print_result, run
-from tests.tools.bench.programs.serving import new_store, server
+from tests.tools.bench.programs.serving import SECRET, new_store, server
 
 
 class Steps(Workflow[int, int]):
@@ -28,7 +28,7 @@ class Steps(Workflow[int, int]):
 
 
 async def measure(port: int) -> Result:
-    async with ClusterClient([("127.0.0.1", port)], "bench") as client:
+    async with ClusterClient([("127.0.0.1", port)], "bench", secret=SECRET) as client:
 
         async def run_workflow(name: str, number: int) -> int:
             workflow = client.workflow(Steps, name)
@@ -40,7 +40,7 @@ async def measure(port: int) -> Result:
 
 async def serve(store: str) -> None:
     """Run the node, and print its port."""
-    async with ClusteredActorSystem("bench", "127.0.0.1", 0, "node-1", store=store, insecure=True) as system:
+    async with ClusteredActorSystem("bench", "127.0.0.1", 0, "node-1", store=store, secret=SECRET) as system:
         system.serve(Steps)
         await system.wait_for(1)
         print(system.address.port, flush=True)
