@@ -1,4 +1,4 @@
-"""Tests that exclude known faults of actor libraries. Each docstring describes the fault."""
+"""Tests that exclude typical faults of actor libraries."""
 
 from contextlib import suppress
 from typing import Any
@@ -28,7 +28,7 @@ pytestmark = pytest.mark.anyio
 
 @pytest.mark.parametrize("where", ["setup", "pre_start"])
 async def test_actor_whose_setup_fails_stops_and_frees_its_name(where: str) -> None:
-    """L8, L6: known fault: the actor was neither running nor stopped, accepted messages, and published no event."""
+    """L8, L6: the actor does not stay between running and stopped, where it would accept messages and publish no event."""
 
     def fails(ctx: Ctx) -> Any:
         raise Boom
@@ -51,7 +51,7 @@ async def test_actor_whose_setup_fails_stops_and_frees_its_name(where: str) -> N
 
 
 async def test_strategy_restarts_an_actor_whose_setup_fails() -> None:
-    """L8: known fault: strategies did not apply to failures in the setup."""
+    """L8: strategies also apply to failures in the setup."""
     starts: Log = []
 
     def setup(ctx: Ctx) -> None:
@@ -67,7 +67,7 @@ async def test_strategy_restarts_an_actor_whose_setup_fails() -> None:
 
 
 async def test_actor_can_watch_any_other_actor() -> None:
-    """L6: known fault: a watch of an actor that was neither a child nor a sibling reported its end immediately."""
+    """L6: a watch of an actor that is neither a child nor a sibling does not report its end early."""
     log: Log = []
     async with checked_system() as system:
         top = Behaviors.setup(lambda ctx: recorder([ctx.spawn(counter(), "cousin")]))
@@ -91,7 +91,7 @@ async def test_actor_can_watch_any_other_actor() -> None:
 
 @pytest.mark.parametrize("lifecycle_outside", [False, True])
 async def test_hooks_run_for_any_order_of_lifecycle_and_supervision(lifecycle_outside: bool) -> None:
-    """L8, L10: known fault: depending on the order, `post_restart` or `pre_restart` did not run."""
+    """L8, L10: `post_restart` and `pre_restart` run, whatever their order."""
     log: Log = []
     strategy = OneForOneStrategy()
     if lifecycle_outside:
@@ -109,7 +109,7 @@ async def test_hooks_run_for_any_order_of_lifecycle_and_supervision(lifecycle_ou
 
 @pytest.mark.parametrize("end", ["stop", "failure"])
 async def test_name_of_a_stopped_actor_can_be_used_again(end: str) -> None:
-    """L9: known fault: the name stayed in use forever."""
+    """L9: the name does not stay in use."""
     async with checked_system() as system:
         for _ in range(3):
             ref = system.spawn(counter(), "worker")
@@ -122,7 +122,7 @@ async def test_name_of_a_stopped_actor_can_be_used_again(end: str) -> None:
 
 
 async def test_second_child_with_the_same_name_is_refused() -> None:
-    """L9, L10: known fault: the second child replaced the first one, which then outlived its parent."""
+    """L9, L10: the second child must not replace the first one, which would then outlive its parent."""
     log: Log = []
 
     def spawn_twice(ctx: Ctx) -> None:
@@ -140,7 +140,7 @@ async def test_second_child_with_the_same_name_is_refused() -> None:
 
 
 async def test_post_stop_runs_after_the_current_handler() -> None:
-    """L10, L7: known fault: `post_stop` ran while the handler waited, and then the handler was cancelled."""
+    """L10, L7: `post_stop` does not run while the handler waits, and the handler is not cancelled."""
     log: Log = []
     gated = Gated()
 
@@ -164,7 +164,7 @@ async def test_post_stop_runs_after_the_current_handler() -> None:
 
 
 async def test_queued_messages_of_a_stopped_actor_are_dead_letters() -> None:
-    """L4, L5: known fault: the messages disappeared without a dead letter, and their asks waited for the time-out."""
+    """L4, L5: the messages become dead letters, and their asks do not wait for the time-out."""
     async with checked_system() as system:
         letters = collect_events(system, DeadLetter)
         gated = Gated()
@@ -191,7 +191,7 @@ async def test_queued_messages_of_a_stopped_actor_are_dead_letters() -> None:
 
 
 async def test_full_mailbox_that_rejects_raises_an_error() -> None:
-    """L5, L4: known fault: the sender got no error."""
+    """L5, L4: the sender gets an error."""
     async with checked_system() as system:
         letters = collect_events(system, DeadLetter)
         gated = Gated()
@@ -210,7 +210,7 @@ async def test_full_mailbox_that_rejects_raises_an_error() -> None:
 
 
 async def test_stopped_subscribers_get_no_events() -> None:
-    """L4, L14: known fault: each event for a stopped actor became a dead letter."""
+    """L4, L14: events for a stopped actor cause no dead letters."""
     async with checked_system() as system:
         refs = [system.spawn(recorder([])) for _ in range(10)]
         for ref in refs:
@@ -227,7 +227,7 @@ async def test_stopped_subscribers_get_no_events() -> None:
 
 
 async def test_documented_events_of_actors_are_published() -> None:
-    """L14: known fault: some documented events were never published. See also `test_events_and_settings.py`."""
+    """L14: the documented events are published. See also `test_events_and_settings.py`."""
     async with checked_system() as system:
         events = collect_events(system, Event)
         ref = system.spawn(supervised([], OneForOneStrategy(max_restarts=1)))
@@ -247,7 +247,7 @@ async def test_documented_events_of_actors_are_published() -> None:
 
 
 async def test_hooks_run_on_every_restart_also_those_of_children() -> None:
-    """L10, L8: known fault: a restart lost the hooks of the actor, and did not run `post_stop` of its children."""
+    """L10, L8: a restart keeps the hooks of the actor, and runs `post_stop` of its children."""
     log: Log = []
 
     def setup(ctx: Ctx) -> None:
@@ -265,7 +265,7 @@ async def test_hooks_run_on_every_restart_also_those_of_children() -> None:
 
 
 async def test_escalated_failure_restarts_the_parent() -> None:
-    """L11: known fault: the actor stopped, and its parent did not get the failure."""
+    """L11: the actor does not just stop: its parent gets the failure."""
     failure = Boom()
     log: Log = []
 
@@ -285,7 +285,7 @@ async def test_escalated_failure_restarts_the_parent() -> None:
 
 
 async def test_stop_cancels_the_pipes_of_an_actor() -> None:
-    """L13: known fault: a pipe outlived its actor, and its result became a dead letter."""
+    """L13: a pipe does not outlive its actor, so its result is no dead letter."""
     gate = anyio.Event()
 
     async def slow() -> str:
@@ -303,7 +303,7 @@ async def test_stop_cancels_the_pipes_of_an_actor() -> None:
 
 
 async def test_actors_can_use_the_same_timer_key(autojump_clock: MockClock) -> None:
-    """L13: known fault: all actors shared one set of keys, and timers of stopped actors continued."""
+    """L13: each actor has its own keys, and the timers of a stopped actor end."""
     logs: list[Log] = [[], []]
     refs: list[Ref] = []
     async with checked_system() as system:
@@ -318,7 +318,7 @@ async def test_actors_can_use_the_same_timer_key(autojump_clock: MockClock) -> N
 
 
 async def test_timed_out_asks_leave_no_watches_or_deadlines(autojump_clock: MockClock) -> None:
-    """L5: known fault: every ask left an entry behind."""
+    """L5: an ask leaves no entry behind."""
     async with checked_system() as system:
         busy: Any = system.spawn(hung())
         busy.tell("hang")
@@ -332,7 +332,7 @@ async def test_timed_out_asks_leave_no_watches_or_deadlines(autojump_clock: Mock
 
 @pytest.mark.parametrize("waits", ["actor", "asker"])
 async def test_message_sent_near_the_recursion_limit_wakes_its_recipient(waits: str) -> None:
-    """L4, L5: known fault: a `RecursionError` in ``tell`` left the recipient asleep for good, and the system never ended."""
+    """L4, L5: a `RecursionError` in ``tell`` must not leave the recipient asleep, or the system would never end."""
     depths: Log = []
 
     def recurse(ref: Ref, depth: int = 1) -> None:

@@ -15,7 +15,7 @@ from hashlib import sha256
 from pathlib import Path
 
 MAX_LENGTH = 4096
-"""Maximum length of an input in bytes. Longer ones have found nothing new."""
+"""Maximum length of an input in bytes. Short inputs allow more runs in the same time."""
 CORPUS_SIZE = 20_000
 """Maximum size of the corpus of a target in bytes. The shortest inputs are kept."""
 
