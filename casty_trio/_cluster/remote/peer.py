@@ -9,9 +9,11 @@ messages may be lost (see `LinkLost`), and are never sent again, with two except
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final, Protocol
 
 import anyio
 from anyio.lowlevel import checkpoint
@@ -19,33 +21,26 @@ from anyio.lowlevel import checkpoint
 from casty_trio._actors.asks.ask import budget_of
 from casty_trio._actors.mailbox.dead_letters import Quiet
 from casty_trio._actors.metrics.statistics import PeerStatistics
-from casty_trio._actors.refs import Watcher
+from casty_trio._actors.refs import WatchableRef, Watcher
 from casty_trio._actors.reply_slot import ReplySlot, repeat_or_fail
+from casty_trio._actors.runtime import ActorRuntime
 from casty_trio._base.errors import LinkClosedError, LinkFullError
 from casty_trio._base.interfaces.events import LinkLost
+from casty_trio._base.logs import ThrottledLogger
+from casty_trio._base.refs.address import ActorAddress
 from casty_trio._base.refs.ref import ActorRef
-from casty_trio._cluster.remote.connection import (
-    PeerConnection,
-)
+from casty_trio._cluster.remote.connection import PeerConnection, read_undelivered, why_quiet
 from casty_trio._cluster.remote.resender import Resender
 from casty_trio._cluster.remote.watches import RemoteWatches, Target
 from casty_trio._wire.serialization import refs
+from casty_trio._wire.serialization.codec import Codec
 from casty_trio._wire.transport import messages
 from casty_trio._wire.transport.crossing_dials import CrossingDials
 from casty_trio._wire.transport.frames import FrameKind
 from casty_trio._wire.transport.message_buffer import BufferedMessage, MessageBuffer
 from casty_trio._wire.transport.session import Dial, Offer
 from casty_trio._wire.transport.timeout_reason import Delay, silent_node
-from casty_trio.errors import (
-    AskError,
-    HandshakeError,
-    MessageTooLargeError,
-    OutcomeUnknownError,
-)
-
-if TYPE_CHECKING:
-    from casty_trio._cluster.remote.peers import Peers
-
+from casty_trio.errors import AskError, HandshakeError, MessageTooLargeError, OutcomeUnknownError
 
 RESENDABLE: Final = frozenset({FrameKind.ACTOR, FrameKind.DELIVER, FrameKind.ENTITY})
 """Frames that go to the next connection if the last one ended before they were written. REPLY does not: its ask ends."""
@@ -53,11 +48,68 @@ RESENDABLE: Final = frozenset({FrameKind.ACTOR, FrameKind.DELIVER, FrameKind.ENT
 UNREACHABLE: Final = "nobody at that address can be reached from here"
 
 
+class PeerHooks(Protocol):
+    """The callbacks by which a `Peer` notifies and queries the cluster's services."""
+
+    def member_address(self, uid: int) -> tuple[str, int] | None:
+        """The host and port of a member; None if the uid is not a member."""
+
+    def was_removed(self, uid: int) -> bool:
+        """Whether the cluster has removed a process."""
+        ...
+
+    def rename_seed(self, address: tuple[str, int]) -> None:
+        """Handle the address that an authenticated node announces, which may be another name of a seed."""
+
+    def take_back(self, peer: Peer, unsent: list[BufferedMessage]) -> list[BufferedMessage]:
+        """Route again the unsent messages for entities and singletons of a lost node, and return the other messages."""
+        ...
+
+
+@dataclass(slots=True)
+class PeerContext:
+    """The state that all peers of a node share, and the functions by which they reach the rest of the node.
+
+    Attributes:
+        quarantined: the reason for each uid with which this node no longer communicates.
+        cluster: returns the callbacks of the cluster's services, which are created after this object.
+        is_leaving: returns whether this node leaves, so that no message waits for a connection any more.
+        find_watched: returns the local actor with a path and an incarnation, which another node wants to watch.
+        write_ref: encodes a ref in a form that is valid on any connection.
+        dead_ref: returns a ref with an address, whose messages become dead letters.
+        on_changed: is called when a peer's connection, or the need for one, has changed.
+        on_restarted: is called with a peer and a reason, before a new process at its address replaces the old one.
+        last_dial: the number of the latest dial to any node; see `Offer.dial`.
+    """
+
+    runtime: ActorRuntime
+    codec: Codec
+    throttled_log: ThrottledLogger
+    quarantined: Mapping[int, str]
+    cluster: Callable[[], PeerHooks]
+    is_leaving: Callable[[], bool]
+    find_watched: Callable[[str, int], WatchableRef[Any] | None]
+    write_ref: Callable[[ActorRef[Any]], tuple[int, bytes]]
+    dead_ref: Callable[[ActorAddress], ActorRef[Any]]
+    on_changed: Callable[[Peer], None]
+    on_restarted: Callable[[Peer, str], None]
+    last_dial: int = 0
+
+    def refusal_of(self, offer: Offer) -> HandshakeError | None:
+        """The handshake error for a peer whose process is quarantined; None for all others."""
+        why = self.quarantined.get(offer.uid)
+        return None if why is None else HandshakeError("gone", f"uid {offer.uid} was declared gone here: {why}")
+
+    def warn_of_lost_tells(self, host: str, port: int, count: int, reason: str) -> None:
+        text = "%d tells to %s:%d may be lost: their connection broke, and %s"
+        self.throttled_log.warning(("lost tells", host, port), text, count, host, port, reason)
+
+
 class Peer:
     """Another node, identified by its address.
 
     Parameters:
-        peers: all other nodes.
+        context: the state and functions that all peers share.
         host: where to dial it.
         port: where to dial it.
 
@@ -79,19 +131,19 @@ class Peer:
             is dialled only if it is `wanted`.
     """
 
-    def __init__(self, peers: Peers, host: str, port: int) -> None:
-        self._peers = peers
-        self._runtime = peers.runtime
+    def __init__(self, context: PeerContext, host: str, port: int) -> None:
+        self._context = context
+        self._runtime = context.runtime
         self.host: str = host
         self.port: int = port
         self.uid: int = 0
         self.node_id: str = f"{host}:{port}"
         self.connection: PeerConnection | None = None
-        limits = peers.runtime.all_settings.link
+        limits = context.runtime.all_settings.link
         self.held: MessageBuffer = MessageBuffer(limits.queue, max_size=limits.max_message)
         self.asks: dict[int, ReplySlot] = {}
-        self.watches: RemoteWatches = RemoteWatches(peers.find_watched)
-        self.resender: Resender = Resender(partial(peers.warn_of_lost_tells, host, port))
+        self.watches: RemoteWatches = RemoteWatches(context.find_watched)
+        self.resender: Resender = Resender(partial(context.warn_of_lost_tells, host, port))
         self.changed: anyio.Event = anyio.Event()
         self.dials: int = 0
         self.crossing_dials: CrossingDials = CrossingDials()
@@ -133,7 +185,7 @@ class Peer:
 
     def notify(self) -> None:
         """Wake the dialer and waiting senders, because the connection or the need for one has changed."""
-        self._peers.use(self)
+        self._context.on_changed(self)
         self.changed.set()
         self.changed = anyio.Event()
 
@@ -148,7 +200,7 @@ class Peer:
         """
         if not self.host:
             raise LinkClosedError(UNREACHABLE)
-        return self._peers.codec.encode(message, self.write_ref)
+        return self._context.codec.encode(message, self.write_ref)
 
     def write(self, kind: int, body: bytes, uid: int, ask: int = 0) -> None:
         """Queue an encoded message for the other node, or buffer it until there is a connection.
@@ -228,7 +280,7 @@ class Peer:
         why = self.why_gone(message.uid)
         if why is not None:
             raise LinkClosedError(why)
-        if self._peers.leaving:
+        if self._context.is_leaving():
             raise LinkClosedError(f"{self._runtime.node_id} leaves")
         self.held.check(message.body)
         if not self.held.fits(message):
@@ -245,11 +297,11 @@ class Peer:
         """The reason for which no message can reach a process any more; None if it may still run."""
         if not self.host:
             return UNREACHABLE
-        if uid in self._peers.quarantined:
-            return f"{self.node_id} was declared gone: {self._peers.quarantined[uid]}"
-        if uid not in (0, self.uid) and self._peers.cluster.was_removed(uid):  # maybe before this node has joined
+        if uid in self._context.quarantined:
+            return f"{self.node_id} was declared gone: {self._context.quarantined[uid]}"
+        if uid not in (0, self.uid) and self._context.cluster().was_removed(uid):  # maybe before this node has joined
             return f"{self.node_id} was removed from the cluster"
-        if uid in (0, self.uid) or self.connection is None or self._peers.cluster.member_address(uid) is not None:
+        if uid in (0, self.uid) or self.connection is None or self._context.cluster().member_address(uid) is not None:
             return None  # a new member may start before the connection to its previous process has ended
         return f"another start of {self.node_id} lives there"
 
@@ -265,12 +317,18 @@ class Peer:
             except (LinkClosedError, MessageTooLargeError) as error:
                 self._drop(message, str(error))
 
-    def _drop(self, message: BufferedMessage, reason: str, *, quiet: Quiet = None) -> None:
-        """Turn a message that has waited for a connection into a dead letter, and fail its ask, if any."""
-        slot = self.asks.pop(message.ask, None)
+    def _drop(self, held: BufferedMessage, reason: str, *, quiet: Quiet = None) -> None:
+        """Turn a buffered message into a dead letter for each recipient, and fail its ask, if any."""
+        slot = self.asks.pop(held.ask, None)
         if slot is not None:
             slot.fail(AskError(reason))
-        self._peers.dead_letter(self, message, reason, quiet="sender_gets_error" if message.ask else quiet)
+
+        runtime = self._runtime
+        frame: Any = messages.unpack(messages.ASK_FRAMES.get(held.kind, messages.Deliver), held.body)
+        message = read_undelivered(runtime, self._context.codec, frame)
+        for path, incarnation in messages.recipients_of(frame):
+            ref = self._context.dead_ref(ActorAddress(runtime.name, path, self.host, self.port, held.uid, incarnation))
+            runtime.dead_letter(message, ref, reason, quiet="sender_gets_error" if held.ask else quiet or why_quiet(ref))
 
     # --- Asks ---------------------------------------------------------------------------------------------------------
 
@@ -292,7 +350,7 @@ class Peer:
     def own_ask(self, number: int) -> ActorRef[Any]:
         """The reply ref of this node's ask with a number; a ref to dead letters if the ask has ended."""
         slot = self.asks.get(number)
-        return slot if slot is not None else self._peers.ref_without_actor(f"/$asks/{number}")
+        return slot if slot is not None else self._context.dead_ref(self._runtime.address_of(f"/$asks/{number}", 0))
 
     def explain_delay(self, slot: ReplySlot) -> Delay:
         """The reason why an ask has no reply: there is no connection, or the node has reported a delay or is silent."""
@@ -318,7 +376,7 @@ class Peer:
         slot: Any = ref
         if self.connection is not None and getattr(slot, "connection", None) is self.connection:  # it belongs to that node
             return refs.pack_receiver_reply(slot.number)
-        return self._peers.write_ref(ref)
+        return self._context.write_ref(ref)
 
     # --- Watches ------------------------------------------------------------------------------------------------------
 
@@ -334,13 +392,13 @@ class Peer:
         They decide which connection is kept if both nodes dial at the same time.
         """
         self.dials += 1
-        self._peers.last_dial += 1
-        return self.crossing_dials.dial(self._peers.last_dial)
+        self._context.last_dial += 1
+        return self.crossing_dials.dial(self._context.last_dial)
 
     def admit_dialled(self, offer: Offer) -> HandshakeError | None:
         """Decide whether to keep a connection that this node has dialled. Returns the refusal, or None to keep it."""
         connected = self.connection is not None and self.uid == offer.uid
-        refusal = self.refuse_other_node(offer) or self._peers.refusal_of(offer)
+        refusal = self.refuse_other_node(offer) or self._context.refusal_of(offer)
         return refusal or self.crossing_dials.confirm(offer.uid, connected=connected)
 
     def refuse_other_node(self, offer: Offer) -> HandshakeError | None:
@@ -352,7 +410,7 @@ class Peer:
             return None
         where = f"{offer.host}:{offer.port}"
         # Once a seed is renamed, here or by a connection in the other direction, nothing needs its old name.
-        self._peers.cluster.rename_seed((offer.host, offer.port))
+        self._context.cluster().rename_seed((offer.host, offer.port))
         if not (self.wanted or self.has_waiting):
             return HandshakeError("crossing", f"this node is dialled again as {where}")
         text = f"the node that replies at {self.host}:{self.port} is to be reached at {where}"
@@ -376,7 +434,7 @@ class Peer:
         """
         peer = connection.link.peer
         session = connection.link.session
-        refusal = self._peers.refusal_of(peer)
+        refusal = self._context.refusal_of(peer)
         if refusal is not None:
             return refusal.reason
         if not session.dial.number and not self.crossing_dials.is_latest(peer.uid, peer.dial):
@@ -385,7 +443,7 @@ class Peer:
         # The old connection ends first, and its unread frames are ignored, so that the order survives a reconnect.
         self.disconnect("replaced by a newer connection")
         if self.uid and self.uid != peer.uid:
-            self._peers.quarantine(self, "it has started again")
+            self._context.on_restarted(self, "it has started again")
 
         self.uid = peer.uid
         self.node_id = connection.link.peer_name
@@ -412,7 +470,7 @@ class Peer:
 
         unsent = connection.link.take_unsent()
         self.resender.on_disconnected(connection.link, connection.handled)
-        if connection.link.is_goodbye_unanswered and not self._peers.leaving:  # after a leave, `close` gives them up
+        if connection.link.is_goodbye_unanswered and not self._context.is_leaving():  # after a leave, `close` gives them up
             self.resender.give_up("this node joins again as a new member")
         uid = connection.link.peer.uid
         held = [held for kind, body in unsent if kind in RESENDABLE and (held := self._requeue(kind, bytes(body), uid))]
@@ -470,7 +528,7 @@ class Peer:
             self.watches.forget_incoming()
         self.resender.give_up(reason, uid)
         reason = f"{self.node_id}: {reason}"
-        for message in self._peers.cluster.take_back(self, self.held.take(None if uid is None else {uid})):
+        for message in self._context.cluster().take_back(self, self.held.take(None if uid is None else {uid})):
             self._drop(message, reason, quiet="routine")
         self.watches.process_removed(uid, reason)
         self.notify()  # a `send` may wait for the room, or for the process
@@ -482,7 +540,7 @@ class Peer:
         """
         # The process may have handled the tells in doubt, so they cannot follow. Later, they would be out of order.
         self.resender.give_up("it seems to have ended", uid)
-        self.held.put_first(self._peers.cluster.take_back(self, self.held.take({uid})))
+        self.held.put_first(self._context.cluster().take_back(self, self.held.take({uid})))
 
     def close(self, reason: str) -> None:
         """Turn all messages that wait for a connection into dead letters, because the local node shuts down."""
