@@ -29,11 +29,7 @@ from casty_trio._stores.layout import (
     refuse_incompatible_layout,
 )
 from casty_trio._stores.runs.tables import run_tables
-from casty_trio._stores.sql_store import (
-    FIRST_DUE,
-    IS_RETRYING,
-    IS_SET_ASIDE,
-)
+from casty_trio._stores.sql_store import FIRST_DUE, IS_RETRYING, IS_SET_ASIDE
 from casty_trio._stores.sqlite.guard import FileGuard
 from casty_trio._stores.sqlite.secret_file import has_mere_readers, read_secrets, write_secrets
 from casty_trio._stores.sqlite.state_changes import change_member_rows
