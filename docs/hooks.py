@@ -205,7 +205,7 @@ def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
 
 
 def on_page_content(html: str, page: Page, config: MkDocsConfig, **_: object) -> str:
-    """Give a page its `search_words` of mkdocs.yml as tags, which the search ranks above all text."""
+    """Give a page its `search_words` of mkdocs.yml as tags, which the search ranks like a title."""
     if words := config.extra["search_words"].get(page.file.src_uri):
         page.meta["tags"] = words
     return html
