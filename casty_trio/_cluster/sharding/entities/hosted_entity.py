@@ -1,48 +1,44 @@
 """The actor of one entity, and the `PausedEntity` that keeps its messages while it stops.
 
-`local_entities` has the table of their states. The cause of a planned stop decides whether the actor may still continue:
-
-| Cause | Recorded in | A new message cancels the stop |
-| --- | --- | --- |
-| automatic passivation | `HostedEntity.paused`, and none of the below | yes |
-| the entity's own request | `PausedEntity.requested` | only if an open ask or a running call may need it |
-| its shard leaves this node | `EntityChildren.is_draining` | no |
-| its messages are refused | `PausedEntity.refusal` | no |
-
-If several causes apply, the lowest row decides. `_actors.hosting.hosted_actor` describes how the stop then waits for open
-work, and `move_preparation` how a shard comes to rest before it moves.
+`local_entities` has the table of their states. `entity_stop` decides whether an actor that stops may still continue.
 """
 
 from __future__ import annotations
 
 import math
 import sys
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Container
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final, TypeAlias, TypeVar
+
+import msgspec
 
 from casty_trio._actors.base_runtime import ENDLESS_WORK_ADVICE
-from casty_trio._actors.behaviors.behavior import STOPPED, Daemons
+from casty_trio._actors.behaviors.behavior import STOPPED, Daemons, Sharded
 from casty_trio._actors.cell import ActorCell
 from casty_trio._actors.context import Context, run_loop_behavior
 from casty_trio._actors.dispatch import is_work
 from casty_trio._actors.hosting.hosted_actor import HostedActor
 from casty_trio._actors.hosting.open_work import started_tasks
+from casty_trio._actors.local_refs import LocalRef
 from casty_trio._actors.mailbox.items import START_AGAIN, MessagesWaiting, PipedResult, StopAfterQueue
 from casty_trio._actors.refs import AdaptedMessage, AskedMessage
 from casty_trio._actors.reply_slot import ReplySlot
+from casty_trio._actors.supervision.children import Children
 from casty_trio._base.event_loop import current_time
 from casty_trio._base.held_calls import hold
-from casty_trio._base.interfaces.context import Behavior
+from casty_trio._base.interfaces.context import Behavior, Mailbox
 from casty_trio._base.interfaces.member import MemberStatus
+from casty_trio._base.refs.address import quote_name
 from casty_trio._base.refs.entity import EntityInfo
 from casty_trio._base.refs.ref import ActorRef
+from casty_trio._cluster.sharding.entities.entity_stop import EntityStop, StopCause
 from casty_trio._cluster.sharding.entities.mailbox import EntityActorRef, EntityMailbox
-from casty_trio._cluster.sharding.held_messages import (
-    EntityMessage,
-    content_of,
-    mailbox_item,
-)
+from casty_trio._cluster.sharding.entities.passivation import Passivator
+from casty_trio._cluster.sharding.entities.remembered_entities import RememberedEntities
+from casty_trio._cluster.sharding.held_messages import EntityMessage, content_of, mailbox_item
+from casty_trio._cluster.sharding.node_context import NodeContext
+from casty_trio._cluster.sharding.routing import ShardRouter
 from casty_trio._wire.serialization.encoded_message import EncodedMessage
 from casty_trio.errors import (
     ActorStoppedError,
@@ -56,14 +52,41 @@ from casty_trio.errors import (
     UnknownActorError,
 )
 
-if TYPE_CHECKING:
-    from casty_trio._cluster.sharding.entities.local_entities import EntityChildren
-
-
 T = TypeVar("T")
 
 NO_REPLY: Final = (ActorStoppedError, AskTimeoutError, HandlerTimeoutError, OutcomeUnknownError, StoreUnavailableError)
 """The failures of a method whose nested call gets no reply."""
+
+EntityTarget: TypeAlias = "LocalRef[Any] | PausedEntity"
+"""Takes the messages of an entity: the ref of its actor, or the `PausedEntity` while the actor stops."""
+
+
+class HostedType(msgspec.Struct, eq=False):
+    """The settings and services that the actors of one sharded type share on this node.
+
+    Attributes:
+        initial: the first behaviour of each entity.
+        mailbox: the bound for each entity.
+        draining: the shards that leave this node; a live view.
+        set_target: directs the later messages for an entity id to a target.
+        on_waiting_tell_dropped: called for a tell that an ending actor leaves, and that no next actor gets.
+        has_durable: whether a durable entity has started here.
+        loads_rows: whether an entity has started here that is durable or has a kept value.
+    """
+
+    node: NodeContext
+    router: ShardRouter
+    behavior: Sharded[Any]
+    initial: Behavior[Any]
+    mailbox: Mailbox
+    entity_ref: Callable[[str], ActorRef[Any]]
+    passivator: Passivator[HostedEntity]
+    remembering: RememberedEntities | None
+    draining: Container[int]
+    set_target: Callable[[str, EntityTarget], None]
+    on_waiting_tell_dropped: Callable[[], None]
+    has_durable: bool = False
+    loads_rows: bool = False
 
 
 class HostedEntityContext(Context[Any]):
@@ -77,7 +100,7 @@ class HostedEntityContext(Context[Any]):
 
     @property
     def self(self) -> ActorRef[Any]:
-        return self._entity.entities.entity_ref(self._entity.entity_id)
+        return self._entity.type.entity_ref(self._entity.entity_id)
 
     @property
     def entity_info(self) -> EntityInfo:
@@ -85,7 +108,7 @@ class HostedEntityContext(Context[Any]):
         # A caller on this node may pass a subclass of `str`, such as an enum. From other nodes, the id arrives as a plain
         # string, and the program must see the same in both cases. `str()` would return the name of an enum's member.
         entity_id = str.__str__(own.entity_id)
-        return EntityInfo(own.entities.router.shard_type, entity_id, own.shard, own.fencing_token, own.cluster)
+        return EntityInfo(own.type.router.shard_type, entity_id, own.shard, own.fencing_token, own.cluster)
 
     def passivate(self) -> None:
         cell = self._cell
@@ -103,7 +126,7 @@ class HostedEntityContext(Context[Any]):
 
         if hold(self.passivate):
             return
-        entity.entities.passivate(entity)
+        entity.passivate()
         if entity.paused is not None:
             entity.paused.requested = True
 
@@ -112,7 +135,7 @@ class HostedEntity(HostedActor):
     """The current actor of one entity.
 
     Attributes:
-        entities: the entities of the same type on this node.
+        type: shared with the other entities of the same type on this node.
         paused: takes the entity's messages while the actor stops; None otherwise.
         cancelled: whether the actor's task was cancelled.
         last_idle_check: the number of its messages, and for how many checks of the `Passivator` it has been the same.
@@ -123,7 +146,6 @@ class HostedEntity(HostedActor):
         "_lost_changes",
         "cancelled",
         "cluster",
-        "entities",
         "entity_id",
         "fencing_token",
         "last_idle_check",
@@ -131,27 +153,29 @@ class HostedEntity(HostedActor):
         "paused",
         "ref",
         "shard",
+        "type",
     )
 
-    def __init__(self, entities: EntityChildren, entity_id: str, name: str, shard: int) -> None:
-        sharded = entities.behavior
-        cluster = entities.node.cluster
-        self.entities: EntityChildren = entities
+    def __init__(self, hosted_type: HostedType, parent: Children[ActorCell[Any]], entity_id: str, shard: int) -> None:
+        cluster = hosted_type.node.cluster
+        self.type: HostedType = hosted_type
         self.entity_id: str = entity_id
         self.shard: int = shard
-        self.fencing_token: tuple[int, int] = entities.router.assignments.fencing_token(shard)
+        self.fencing_token: tuple[int, int] = hosted_type.router.assignments.fencing_token(shard)
         self.cluster: int = cluster.state.cluster
         self.paused: PausedEntity | None = None
         self.cancelled: bool = False
         self.last_idle_check: tuple[int, float] | None = None
         self._lost_changes = False
         self._in_use_at = -math.inf  # when `has_open_work` has last found messages that may cancel the stop
-        self.mailbox: EntityMailbox = EntityMailbox(self, entities.mailbox, has_burst=sharded.mailbox is None)
+        self.mailbox: EntityMailbox = EntityMailbox(
+            self, hosted_type.mailbox, has_burst=hosted_type.behavior.mailbox is None
+        )
         cell = ActorCell(
             cluster.runtime,
-            entities,
-            name,
-            entities.initial,
+            parent,
+            quote_name(entity_id),
+            hosted_type.initial,
             self.mailbox,
             self,
             EntityActorRef,
@@ -189,7 +213,7 @@ class HostedEntity(HostedActor):
     @property
     def must_stay(self) -> bool:
         """Whether the entity is remembered, and works without messages. A passivation would end that work for good."""
-        if self.entities.remembering is None:
+        if self.type.remembering is None:
             return False
         timers = self.cell.extras.used_timers
         children = self.cell.children
@@ -209,14 +233,35 @@ class HostedEntity(HostedActor):
 
     # --- The planned stop ---------------------------------------------------------------------------------------------
 
+    def passivate(self, *, leave_queued: bool = False) -> None:
+        """Tell the actor to stop when it has handled its queued messages.
+
+        With ``leave_queued``, it stops after the current message. An actor that is stopping already gets no second request.
+        It only checks again whether its open work still delays the stop.
+        """
+        if self.paused is not None or self.cell.has_to_stop:
+            self.review_stop()  # there may be another reason now, which does not wait for stashed messages
+            return
+        self.pause()
+        self.stop_after_queue(self.type.behavior.stop_message, self.cell.runtime.all_settings.entities.stop_timeout)
+        if leave_queued:
+            self.leave_queued_messages()
+
+    def pause(self) -> PausedEntity:
+        """Divert new messages for this stopping actor into a `PausedEntity`, which keeps them for the next actor."""
+        self.paused = paused = PausedEntity(self)
+        self.type.set_target(self.entity_id, paused)
+        self.type.passivator.remove(self)
+        return paused
+
     @property
     def may_stay(self) -> bool:
-        return self.paused is not None and self.paused.can_continue and not self.paused.requested
+        return self.paused is not None and self.paused.cause is StopCause.PASSIVATION
 
     @property
     def may_skip_restart(self) -> bool:
         # Only a running actor can handle a stop message, which may save data that has outlasted the failure.
-        if self.entities.behavior.stop_message is not None:
+        if self.type.behavior.stop_message is not None:
             return False
         # ``post_stop`` may save data that a failed handler has left half changed, and that a restart would load again. An
         # actor that has never completed a start has handled nothing.
@@ -229,7 +274,7 @@ class HostedEntity(HostedActor):
 
         The other entities of the shard have stopped, so their callers would wait for the whole back-off.
         """
-        if not (self.entities.is_draining(self.shard) and self.may_skip_restart):
+        if not (self.shard in self.type.draining and self.may_skip_restart):
             return
         assert self.paused is not None  # its shard is draining
 
@@ -257,15 +302,12 @@ class HostedEntity(HostedActor):
 
         The actor calls this when it takes ``request`` from its mailbox, and then regularly while it has open work.
 
-        This call may cancel a passivation. `EntityChildren.resume` cancels it without asking why the actor stops.
-        `EntityChildren.use_again` checks that first: after ``ctx.passivate()``, the actor may have saved its state already,
-        so a later change would be lost. That actor gets new messages only if an open ask or a running call may need them.
-        It then passivates again.
+        This call may cancel a passivation: see the table in `entity_stop`.
         """
         # Suppose a remembered entity was chosen for automatic passivation, and then its setup or one of its last messages
         # has started a timer, a task or a child. The passivation would end that work for good, so the entity stays.
         if self.paused is not None and self.may_stay and self.must_stay:
-            self.entities.resume(self.paused)
+            self.paused.resume()
             return True
 
         waits = super().waits_longer(request, waited)
@@ -278,7 +320,7 @@ class HostedEntity(HostedActor):
         cell = self.cell
         is_idle = not (self.mailbox.items or cell.extras.is_storing) and cell.busy_since is None
         if self.paused is not None and self.paused.has_messages and (is_idle or not waits or not self.paused.requested):
-            self.entities.use_again(self.paused)
+            self.paused.use_again()
 
         # `use_again` sets `paused` to None if it has cancelled the passivation.
         return waits or self.paused is None
@@ -286,27 +328,24 @@ class HostedEntity(HostedActor):
     def _warn_about_endless_pipes(self, waited: float) -> None:
         """Warn if the entity still starts pipes long after ``ctx.passivate()``. No time limit would end that wait."""
         overdue = waited - self.cell.runtime.all_settings.entities.stop_timeout
-        is_requested = self.paused is not None and self.paused.requested
-        if (
-            overdue > 0
-            and is_requested
-            and any(task.started_at > current_time() - overdue for task in started_tasks(self.cell))
-        ):
+        if overdue <= 0 or self.paused is None or not self.paused.requested:
+            return
+        if any(task.started_at > current_time() - overdue for task in started_tasks(self.cell)):
             text = "ctx.passivate() still waits after EntitySettings.stop_timeout, because %s. %s"
-            key = "endless pipes", self.entities.path
-            self.entities.node.throttled_log.warning(key, text, self.work.describe(), ENDLESS_WORK_ADVICE)
+            key = "endless pipes", self.cell.parent.path
+            self.type.node.throttled_log.warning(key, text, self.work.describe(), ENDLESS_WORK_ADVICE)
 
     @property
     def stop_setting(self) -> str:
         if self.mailbox.losses is not None:  # no other node takes the entity, so only its tasks get the time of a move
             return "ShardingSettings.leave_timeout for tasks, and ActorSettings.grace for other work"
-        is_passivated = self.paused is not None and self.paused.can_continue
+        is_passivated = self.paused is not None and self.paused.cause in (StopCause.PASSIVATION, StopCause.REQUEST)
         return "EntitySettings.stop_timeout" if is_passivated else "ShardingSettings.leave_timeout"
 
     def on_ignored_stop(self) -> None:
-        name = self.entities.router.shard_type
+        name = self.type.router.shard_type
         text = "entities of %r do not stop soon after their stop message: have them return stopped() when they get it"
-        self.entities.node.throttled_log.warning(("ignored stop", name), text, name)
+        self.type.node.throttled_log.warning(("ignored stop", name), text, name)
 
     def stop_without_store(self, abandon: Callable[[HostedActor], None]) -> None:
         assert self.paused is not None  # its shard is draining
@@ -318,11 +357,11 @@ class HostedEntity(HostedActor):
 
     @property
     def handler_timeout(self) -> float:
-        return self.entities.behavior.handler_timeout
+        return self.type.behavior.handler_timeout
 
     async def load(self, load_state: Callable[[], Awaitable[Behavior[Any]]]) -> Behavior[Any]:
-        self.entities.has_durable = True
-        self.entities.node.add_durable_type(self.entities.router.shard_type)
+        self.type.has_durable = True
+        self.type.node.add_durable_type(self.type.router.shard_type)
         if self.cell.is_durable:  # a restart claims nothing
             return await load_state()
         return await self.claim(load_state)
@@ -334,16 +373,16 @@ class HostedEntity(HostedActor):
             self.fencing_token = token
             return await claim_row()
 
-        self.entities.loads_rows = True
-        return await self.entities.router.claim(self.shard, self.fencing_token, attempt)
+        self.type.loads_rows = True
+        return await self.type.router.claim(self.shard, self.fencing_token, attempt)
 
     def end_unused(self) -> bool:
         queued = self.mailbox.items
         is_only_woken = bool(queued) and all(type(item) is MessagesWaiting and not item.only_start for item in queued)
-        if not is_only_woken or self.paused is not None or self.entities.remembering is not None:
+        if not is_only_woken or self.paused is not None or self.type.remembering is not None:
             return False
         self.cell.dispatcher.drop_requests()
-        self.entities.pause(self).requested = True  # the next actor gets later messages
+        self.pause().requested = True  # the next actor gets later messages
         return True
 
     def check_start(self) -> Awaitable[None] | None:
@@ -352,8 +391,8 @@ class HostedEntity(HostedActor):
         That can happen in a rolling upgrade, when the type is durable on other nodes but not on this node. In all other
         situations, no check is needed, and the result is None.
         """
-        persistence = self.entities.node.runtime.persistence
-        if persistence is None or not self.entities.only_others_are_durable:
+        persistence = self.type.node.runtime.persistence
+        if persistence is None or self.type.has_durable or self.type.router.shard_type not in self.type.node.durable_types:
             return None
         return persistence.check_not_stored(self.cell)
 
@@ -368,13 +407,13 @@ class HostedEntity(HostedActor):
             return AdaptedMessage(lambda message: message, item.decode())
         except DecodeError as error:
             text = "a message for %s is refused: %s"
-            self.entities.node.throttled_log.warning(("message", self.entities.path), text, self.cell.path, error)
+            self.type.node.throttled_log.warning(("message", self.cell.parent.path), text, self.cell.path, error)
             self.ref.discard(error, str(error))
             return None
 
     def recovers_lost_changes(self, error: AskError) -> bool:
         self._lost_changes = True
-        if self.entities.remembering is not None:  # the inspector shows why the entity waits to restart
+        if self.type.remembering is not None:  # the inspector shows why the entity waits to restart
             self.cell.runtime.recent_problems.add_failure(self.cell.path, error)
         return False
 
@@ -383,11 +422,11 @@ class HostedEntity(HostedActor):
 
         It gets no stop message, which could store a new state, even if a passivation or a move has started already.
         """
-        if self.cell.has_to_stop or isinstance(self.entities.behavior, Daemons):
+        if self.cell.has_to_stop or isinstance(self.type.behavior, Daemons):
             return
 
         if self.paused is None:
-            self.entities.pause(self).requested = True
+            self.pause().requested = True
             self.stop_after_queue(None, self.cell.runtime.all_settings.entities.stop_timeout)
             self.leave_queued_messages()
         elif self.planned_stop is not None and self.planned_stop.message is not None:
@@ -420,10 +459,10 @@ class HostedEntity(HostedActor):
         # start here for these messages, or for those that arrive during the calls. After a timeout, `EntityChildren.forget`
         # starts the next actor only if the shard is still here.
         if self.paused is None and (has_timed_out or ((self.deferred or waits_for_calls) and not self.told_to_stop)):
-            self.entities.pause(self)
+            self.pause()
 
         if isinstance(failure, StaleOwnerError) and not self.cell.is_durable:  # the program has a store of its own
-            self.entities.router.request_higher_token(self.shard, self.fencing_token)
+            self.type.router.request_higher_token(self.shard, self.fencing_token)
 
         # Suppose a stop has cancelled the handler of an ask from this node. If no change waits for a commit, the handler has
         # not changed the stored state, so the router may send the ask to the next owner. Effects outside the store, such as
@@ -443,7 +482,7 @@ class HostedEntity(HostedActor):
         """
         if not isinstance(failure, NO_REPLY) or not self.cell.is_durable:
             return isinstance(failure, StaleOwnerError)
-        cluster = self.entities.node.cluster
+        cluster = self.type.node.cluster
         has_down = any(member.status == MemberStatus.DOWN for member in cluster.members)
         return has_down or bool(cluster.state.unreachable) or not cluster.members or cluster.is_unconfirmed()
 
@@ -461,7 +500,7 @@ class HostedEntity(HostedActor):
         """
         message, slot = content_of(item)
         self._leave_to_next_owner(slot, failure)
-        if not (self.cell.handled or self.told_to_stop or self.cancelled or self.entities.is_draining(self.shard)):
+        if not (self.cell.handled or self.told_to_stop or self.cancelled or self.shard in self.type.draining):
             if failure is not None or not self.cell.life.is_stopping:
                 return False
             self.ref.discard(item, "its factory has stopped it immediately", UnknownActorError)
@@ -471,7 +510,7 @@ class HostedEntity(HostedActor):
         is_counted = slot is None and self.mailbox.losses is not None
         if self.paused is None or type(message) is AdaptedMessage:  # an adapter ends with its actor
             if slot is None and not is_counted and is_work(item):
-                self.entities.on_waiting_tell_dropped()
+                self.type.on_waiting_tell_dropped()
             return False
         if is_counted and self.paused.refusal is not None:
             return False
@@ -487,27 +526,20 @@ def _is_result(item: object) -> bool:
     return type(message) in (PipedResult, AdaptedMessage) and is_work(item)
 
 
-class PausedEntity:
+class PausedEntity(EntityStop):
     """Keeps the messages of an entity whose actor stops.
 
     Attributes:
         entity: the actor.
         unhandled: messages that the actor has left in its mailbox when it ended.
-        refusal: the reason for which the messages become dead letters, if they do.
-        shard_stays: whether the actor stops only because its shard was to leave, which was then cancelled.
-        requested: whether the actor has called `passivate`.
-        was_subscribed: whether a move stops the actor, and it had a subscription to a topic at that moment.
     """
 
-    __slots__ = ("_queued", "entity", "refusal", "requested", "shard_stays", "unhandled", "was_subscribed")
+    __slots__ = ("_queued", "entity", "unhandled")
 
     def __init__(self, entity: HostedEntity) -> None:
+        super().__init__(entity.shard, entity.type.draining)
         self.entity: HostedEntity = entity
         self.unhandled: list[EntityMessage] = []
-        self.refusal: str | None = None
-        self.shard_stays: bool = False
-        self.requested: bool = False
-        self.was_subscribed: bool = False
         self._queued: list[EntityMessage] = []
         entity.mailbox.kept = self._queued
 
@@ -516,10 +548,24 @@ class PausedEntity:
         """Whether messages have come for the entity since its actor started to stop."""
         return bool(self._queued)
 
-    @property
-    def can_continue(self) -> bool:
-        """Whether the entity may stay on this node: its shard does not leave, and its messages are not refused."""
-        return self.refusal is None and not self.entity.entities.is_draining(self.entity.shard)
+    def use_again(self) -> None:
+        """Cancel the stop if its cause allows that, because new messages have arrived."""
+        if self.yields_to_messages(self.entity.work):
+            self.resume()
+
+    def resume(self) -> None:
+        """Cancel the stop, unless it is too late, and give the actor the messages that have arrived meanwhile."""
+        entity = self.entity
+        if not entity.cancel_stop():
+            self.shard_stays = entity.planned_stop is not None
+            return
+        entity.paused = None
+        entity.type.set_target(entity.entity_id, entity.ref)
+        for _, message, slot in self.take():
+            entity.ref.accept(mailbox_item(message, slot))  # not `deliver`: the caller may be another task than the asker
+        entity.type.passivator.add(entity)
+        if self.requested:
+            entity.cell.context.passivate()  # which remembers that the actor has requested it
 
     def tell(self, message: object) -> None:
         self.deliver(message, None)
@@ -538,7 +584,7 @@ class PausedEntity:
         self.entity.mailbox.reserve(item)
         self._queued.append((self.entity.entity_id, *content_of(item)))
         if self.entity.waits_for_work:
-            self.entity.entities.use_again(self)
+            self.use_again()
 
     def take(self) -> list[EntityMessage]:
         """Remove and return all messages, in order."""
