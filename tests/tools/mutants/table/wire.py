@@ -238,6 +238,12 @@ MUTANTS = [
         ("Resender.on_disconnected", "link.is_goodbye_unanswered", "False"),
     ),
     mutant(
+        "W5-answer",
+        "a clean stop warns of tells that have arrived",
+        "cluster/remote/test_resender.py::test_last_tells_cause_a_warning_only_if_the_goodbye_is_unanswered",
+        ("Link._answer_goodbye", "queue.keeps_written", "False"),
+    ),
+    mutant(
         "W5-pong",
         "a PONG confirms messages that the receiver has ignored",
         "wire/transport/test_confirmations.py::test_no_pong_confirms_messages_that_the_receiver_has_given_up",
