@@ -152,6 +152,7 @@ class Peer:
         self.wanted: bool = False
         self.member: bool = False
         self._has_said_goodbye = False  # on the last connection
+        self._has_missed_end = False  # of the last connection, and no warning has said so yet
         self._last_ask = 0
         self._encoding_ask: ReplySlot | None = None  # the ask whose message is being encoded
 
@@ -470,8 +471,9 @@ class Peer:
 
         unsent = connection.link.take_unsent()
         self.resender.on_disconnected(connection.link, connection.handled)
-        if connection.link.is_goodbye_unanswered and not self._context.is_leaving():  # after a leave, `close` gives them up
-            self.resender.give_up("this node joins again as a new member")
+        self._has_missed_end = connection.link.has_missed_end
+        if connection.link.is_goodbye_unanswered and not self._context.is_leaving():  # after a leave, `close` warns
+            self._warn_of_last_tells("this node joins again as a new member")
         uid = connection.link.peer.uid
         held = [held for kind, body in unsent if kind in RESENDABLE and (held := self._requeue(kind, bytes(body), uid))]
         self.connection = None
@@ -549,7 +551,17 @@ class Peer:
         for message in self.held.take():
             self._drop(message, reason, quiet="routine" if is_routine else None)
         if not self._runtime.loop.is_cancelled():
-            self.resender.give_up("this node has left")
+            self._warn_of_last_tells("this node has left")
+
+    def _warn_of_last_tells(self, reason: str) -> None:
+        """Warn of the tells in both directions that may be lost, because this process will not connect again."""
+        self.resender.give_up(reason)
+
+        # A node that has read the goodbye counts its own tells as delivered. So only this node can warn of them.
+        if self._has_missed_end:
+            self._has_missed_end = False
+            text = "%s has not answered the goodbye of this node: if it has just sent tells here, they may be lost"
+            self._context.throttled_log.warning(("goodbye", self.host, self.port), text, self.node_id)
 
     def statistics(self) -> PeerStatistics:
         link = self.connection.link if self.connection is not None else None

@@ -244,6 +244,12 @@ MUTANTS = [
         ("Link._answer_goodbye", "queue.keeps_written", "False"),
     ),
     mutant(
+        "W5-stalled",
+        "a goodbye hides the loss of the tells that are stalled in the other direction",
+        "cluster/remote/test_resender.py::test_node_warns_if_the_tells_to_it_are_stalled_at_its_goodbye",
+        ("Peer.detach", "connection.link.has_missed_end", "False"),
+    ),
+    mutant(
         "W5-pong",
         "a PONG confirms messages that the receiver has ignored",
         "wire/transport/test_confirmations.py::test_no_pong_confirms_messages_that_the_receiver_has_given_up",
