@@ -163,9 +163,13 @@ class MemberConnections:
 
     def quarantine_removed(self, old: ClusterState) -> None:
         """Refuse all further communication with the nodes that were members in ``old``, and are no longer members."""
+        # The leader does not wait until an exiting node has seen a change. So that node may miss the whole leave of another.
+        own = self.by_uid.get(self._runtime.uid)
+        may_miss_leave = own is not None and own.status == MemberStatus.EXITING
         for member in old.members:
             if member.uid not in self.by_uid:
-                left = member.status in (MemberStatus.LEAVING, MemberStatus.EXITING)
+                was_leaving = member.status in (MemberStatus.LEAVING, MemberStatus.EXITING)
+                left = was_leaving or (may_miss_leave and member.status != MemberStatus.DOWN)
                 why = "it has left the cluster" if left else "it was removed from the cluster"
                 self._peers.remove(member, why, left=left)
 
