@@ -10,6 +10,7 @@ A running entity has no `EntityStop`. It gets one when its stop starts, and lose
 | REQUEST | a message arrives that an open ask or a running call may need | REQUEST, after that message |
 | any but REFUSAL | its shard starts to drain | MOVE |
 | MOVE | the move is cancelled | the cause before the move, or (running) |
+| (running) | its type ends here, and has a stop message | REFUSAL |
 | any stop | its type ends here, or its shard is lost, unless its messages leave with the shard | REFUSAL |
 
 A stop cannot be cancelled once the actor has got its stop message, or has started to end (`HostedActor.cancel_stop`).
