@@ -3,6 +3,7 @@
 import faulthandler
 import gc
 import os
+import signal
 import sys
 from collections.abc import AsyncIterator, Generator
 from inspect import iscoroutinefunction
@@ -102,6 +103,12 @@ def fail_if_skipped(report: Report) -> Report:
         report.outcome = "failed"
         report.longrepr = f"skipped, and no test may be on Linux: collect it where it can run. {report.longrepr}"
     return report
+
+
+@pytest.fixture(scope="session", autouse=True)
+def default_sigint_handler() -> None:
+    """Handle SIGINT as in a terminal, also in child processes. Background jobs of a shell script start with it ignored."""
+    signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 @pytest.fixture(scope="module", params=["trio", "asyncio"])

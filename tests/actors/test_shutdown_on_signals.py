@@ -6,7 +6,7 @@ import asyncio
 import signal
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
@@ -185,15 +185,6 @@ def test_simulation_ignores_signals() -> None:
     assert simulate(scenario, 1).seconds == 100
 
 
-@pytest.fixture
-def default_sigint_handler() -> Iterator[None]:
-    """Handle SIGINT as in a terminal. Background jobs of a shell script start with SIGINT ignored."""
-    before = signal.signal(signal.SIGINT, signal.default_int_handler)
-    yield
-    signal.signal(signal.SIGINT, before)
-
-
-@pytest.mark.usefixtures("default_sigint_handler")
 def test_ctrl_c_during_the_grace_period_cancels_the_actors(loop_name: str, caplog: pytest.LogCaptureFixture) -> None:
     """L3: like a second Ctrl+C; the log does not report these actors as busy."""
     end_times, tasks = list[float](), list[object]()
