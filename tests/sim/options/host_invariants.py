@@ -138,7 +138,7 @@ class Instances(OneInstance):
         self.actor_stopped(life, entity_id)
 
         # If the shard stays, and neither the load nor a failure has ended the actor, a passivation has.
-        stays = isinstance(actor, HostedEntity) and actor.type.router.assignments.accepts(actor.shard)
+        stays = isinstance(actor, HostedEntity) and actor.hosted_type.router.assignments.accepts(actor.shard)
         if stays and event.failure is None and entity_id in self._type.steady_ids and self.observer.healed_at == inf:
             self._type.count_effect("idle", unless=("limit", "strategy"))
             self._type.count_effect("limit", unless=("idle", "strategy"))

@@ -88,6 +88,11 @@ class HostedType(msgspec.Struct, eq=False):
     has_durable: bool = False
     loads_rows: bool = False
 
+    @property
+    def only_others_are_durable(self) -> bool:
+        """Whether the type is durable on other nodes, but no durable entity has started here, as in a rolling upgrade."""
+        return not self.has_durable and self.router.shard_type in self.node.durable_types
+
 
 class HostedEntityContext(Context[Any]):
     """The context of an entity's handler. `self` is the ref by type and id, which stays valid when the entity moves."""
@@ -100,7 +105,7 @@ class HostedEntityContext(Context[Any]):
 
     @property
     def self(self) -> ActorRef[Any]:
-        return self._entity.type.entity_ref(self._entity.entity_id)
+        return self._entity.hosted_type.entity_ref(self._entity.entity_id)
 
     @property
     def entity_info(self) -> EntityInfo:
@@ -108,7 +113,7 @@ class HostedEntityContext(Context[Any]):
         # A caller on this node may pass a subclass of `str`, such as an enum. From other nodes, the id arrives as a plain
         # string, and the program must see the same in both cases. `str()` would return the name of an enum's member.
         entity_id = str.__str__(own.entity_id)
-        return EntityInfo(own.type.router.shard_type, entity_id, own.shard, own.fencing_token, own.cluster)
+        return EntityInfo(own.hosted_type.router.shard_type, entity_id, own.shard, own.fencing_token, own.cluster)
 
     def passivate(self) -> None:
         cell = self._cell
@@ -135,7 +140,7 @@ class HostedEntity(HostedActor):
     """The current actor of one entity.
 
     Attributes:
-        type: shared with the other entities of the same type on this node.
+        hosted_type: shared with the other entities of the same type on this node.
         paused: takes the entity's messages while the actor stops; None otherwise.
         cancelled: whether the actor's task was cancelled.
         last_idle_check: the number of its messages, and for how many checks of the `Passivator` it has been the same.
@@ -148,17 +153,17 @@ class HostedEntity(HostedActor):
         "cluster",
         "entity_id",
         "fencing_token",
+        "hosted_type",
         "last_idle_check",
         "mailbox",
         "paused",
         "ref",
         "shard",
-        "type",
     )
 
     def __init__(self, hosted_type: HostedType, parent: Children[ActorCell[Any]], entity_id: str, shard: int) -> None:
         cluster = hosted_type.node.cluster
-        self.type: HostedType = hosted_type
+        self.hosted_type: HostedType = hosted_type
         self.entity_id: str = entity_id
         self.shard: int = shard
         self.fencing_token: tuple[int, int] = hosted_type.router.assignments.fencing_token(shard)
@@ -213,7 +218,7 @@ class HostedEntity(HostedActor):
     @property
     def must_stay(self) -> bool:
         """Whether the entity is remembered, and works without messages. A passivation would end that work for good."""
-        if self.type.remembering is None:
+        if self.hosted_type.remembering is None:
             return False
         timers = self.cell.extras.used_timers
         children = self.cell.children
@@ -243,15 +248,15 @@ class HostedEntity(HostedActor):
             self.review_stop()  # there may be another reason now, which does not wait for stashed messages
             return
         self.pause()
-        self.stop_after_queue(self.type.behavior.stop_message, self.cell.runtime.all_settings.entities.stop_timeout)
+        self.stop_after_queue(self.hosted_type.behavior.stop_message, self.cell.runtime.all_settings.entities.stop_timeout)
         if leave_queued:
             self.leave_queued_messages()
 
     def pause(self) -> PausedEntity:
         """Divert new messages for this stopping actor into a `PausedEntity`, which keeps them for the next actor."""
         self.paused = paused = PausedEntity(self)
-        self.type.set_target(self.entity_id, paused)
-        self.type.passivator.remove(self)
+        self.hosted_type.set_target(self.entity_id, paused)
+        self.hosted_type.passivator.remove(self)
         return paused
 
     @property
@@ -261,7 +266,7 @@ class HostedEntity(HostedActor):
     @property
     def may_skip_restart(self) -> bool:
         # Only a running actor can handle a stop message, which may save data that has outlasted the failure.
-        if self.type.behavior.stop_message is not None:
+        if self.hosted_type.behavior.stop_message is not None:
             return False
         # ``post_stop`` may save data that a failed handler has left half changed, and that a restart would load again. An
         # actor that has never completed a start has handled nothing.
@@ -274,7 +279,7 @@ class HostedEntity(HostedActor):
 
         The other entities of the shard have stopped, so their callers would wait for the whole back-off.
         """
-        if not (self.shard in self.type.draining and self.may_skip_restart):
+        if not (self.shard in self.hosted_type.draining and self.may_skip_restart):
             return
         assert self.paused is not None  # its shard is draining
 
@@ -333,7 +338,7 @@ class HostedEntity(HostedActor):
         if any(task.started_at > current_time() - overdue for task in started_tasks(self.cell)):
             text = "ctx.passivate() still waits after EntitySettings.stop_timeout, because %s. %s"
             key = "endless pipes", self.cell.parent.path
-            self.type.node.throttled_log.warning(key, text, self.work.describe(), ENDLESS_WORK_ADVICE)
+            self.hosted_type.node.throttled_log.warning(key, text, self.work.describe(), ENDLESS_WORK_ADVICE)
 
     @property
     def stop_setting(self) -> str:
@@ -343,9 +348,9 @@ class HostedEntity(HostedActor):
         return "EntitySettings.stop_timeout" if is_passivated else "ShardingSettings.leave_timeout"
 
     def on_ignored_stop(self) -> None:
-        name = self.type.router.shard_type
+        name = self.hosted_type.router.shard_type
         text = "entities of %r do not stop soon after their stop message: have them return stopped() when they get it"
-        self.type.node.throttled_log.warning(("ignored stop", name), text, name)
+        self.hosted_type.node.throttled_log.warning(("ignored stop", name), text, name)
 
     def stop_without_store(self, abandon: Callable[[HostedActor], None]) -> None:
         assert self.paused is not None  # its shard is draining
@@ -357,11 +362,11 @@ class HostedEntity(HostedActor):
 
     @property
     def handler_timeout(self) -> float:
-        return self.type.behavior.handler_timeout
+        return self.hosted_type.behavior.handler_timeout
 
     async def load(self, load_state: Callable[[], Awaitable[Behavior[Any]]]) -> Behavior[Any]:
-        self.type.has_durable = True
-        self.type.node.add_durable_type(self.type.router.shard_type)
+        self.hosted_type.has_durable = True
+        self.hosted_type.node.add_durable_type(self.hosted_type.router.shard_type)
         if self.cell.is_durable:  # a restart claims nothing
             return await load_state()
         return await self.claim(load_state)
@@ -373,13 +378,13 @@ class HostedEntity(HostedActor):
             self.fencing_token = token
             return await claim_row()
 
-        self.type.loads_rows = True
-        return await self.type.router.claim(self.shard, self.fencing_token, attempt)
+        self.hosted_type.loads_rows = True
+        return await self.hosted_type.router.claim(self.shard, self.fencing_token, attempt)
 
     def end_unused(self) -> bool:
         queued = self.mailbox.items
         is_only_woken = bool(queued) and all(type(item) is MessagesWaiting and not item.only_start for item in queued)
-        if not is_only_woken or self.paused is not None or self.type.remembering is not None:
+        if not is_only_woken or self.paused is not None or self.hosted_type.remembering is not None:
             return False
         self.cell.dispatcher.drop_requests()
         self.pause().requested = True  # the next actor gets later messages
@@ -388,11 +393,10 @@ class HostedEntity(HostedActor):
     def check_start(self) -> Awaitable[None] | None:
         """Return an awaitable that raises if the store has a state for this entity, which the entity would ignore.
 
-        That can happen in a rolling upgrade, when the type is durable on other nodes but not on this node. In all other
-        situations, no check is needed, and the result is None.
+        That can happen only if `HostedType.only_others_are_durable`. Otherwise, no check is needed, and the result is None.
         """
-        persistence = self.type.node.runtime.persistence
-        if persistence is None or self.type.has_durable or self.type.router.shard_type not in self.type.node.durable_types:
+        persistence = self.hosted_type.node.runtime.persistence
+        if persistence is None or not self.hosted_type.only_others_are_durable:
             return None
         return persistence.check_not_stored(self.cell)
 
@@ -407,13 +411,13 @@ class HostedEntity(HostedActor):
             return AdaptedMessage(lambda message: message, item.decode())
         except DecodeError as error:
             text = "a message for %s is refused: %s"
-            self.type.node.throttled_log.warning(("message", self.cell.parent.path), text, self.cell.path, error)
+            self.hosted_type.node.throttled_log.warning(("message", self.cell.parent.path), text, self.cell.path, error)
             self.ref.discard(error, str(error))
             return None
 
     def recovers_lost_changes(self, error: AskError) -> bool:
         self._lost_changes = True
-        if self.type.remembering is not None:  # the inspector shows why the entity waits to restart
+        if self.hosted_type.remembering is not None:  # the inspector shows why the entity waits to restart
             self.cell.runtime.recent_problems.add_failure(self.cell.path, error)
         return False
 
@@ -422,7 +426,7 @@ class HostedEntity(HostedActor):
 
         It gets no stop message, which could store a new state, even if a passivation or a move has started already.
         """
-        if self.cell.has_to_stop or isinstance(self.type.behavior, Daemons):
+        if self.cell.has_to_stop or isinstance(self.hosted_type.behavior, Daemons):
             return
 
         if self.paused is None:
@@ -462,7 +466,7 @@ class HostedEntity(HostedActor):
             self.pause()
 
         if isinstance(failure, StaleOwnerError) and not self.cell.is_durable:  # the program has a store of its own
-            self.type.router.request_higher_token(self.shard, self.fencing_token)
+            self.hosted_type.router.request_higher_token(self.shard, self.fencing_token)
 
         # Suppose a stop has cancelled the handler of an ask from this node. If no change waits for a commit, the handler has
         # not changed the stored state, so the router may send the ask to the next owner. Effects outside the store, such as
@@ -482,7 +486,7 @@ class HostedEntity(HostedActor):
         """
         if not isinstance(failure, NO_REPLY) or not self.cell.is_durable:
             return isinstance(failure, StaleOwnerError)
-        cluster = self.type.node.cluster
+        cluster = self.hosted_type.node.cluster
         has_down = any(member.status == MemberStatus.DOWN for member in cluster.members)
         return has_down or bool(cluster.state.unreachable) or not cluster.members or cluster.is_unconfirmed()
 
@@ -500,7 +504,7 @@ class HostedEntity(HostedActor):
         """
         message, slot = content_of(item)
         self._leave_to_next_owner(slot, failure)
-        if not (self.cell.handled or self.told_to_stop or self.cancelled or self.shard in self.type.draining):
+        if not (self.cell.handled or self.told_to_stop or self.cancelled or self.shard in self.hosted_type.draining):
             if failure is not None or not self.cell.life.is_stopping:
                 return False
             self.ref.discard(item, "its factory has stopped it immediately", UnknownActorError)
@@ -510,7 +514,7 @@ class HostedEntity(HostedActor):
         is_counted = slot is None and self.mailbox.losses is not None
         if self.paused is None or type(message) is AdaptedMessage:  # an adapter ends with its actor
             if slot is None and not is_counted and is_work(item):
-                self.type.on_waiting_tell_dropped()
+                self.hosted_type.on_waiting_tell_dropped()
             return False
         if is_counted and self.paused.refusal is not None:
             return False
@@ -537,7 +541,7 @@ class PausedEntity(EntityStop):
     __slots__ = ("_queued", "entity", "unhandled")
 
     def __init__(self, entity: HostedEntity) -> None:
-        super().__init__(entity.shard, entity.type.draining)
+        super().__init__(entity.shard, entity.hosted_type.draining)
         self.entity: HostedEntity = entity
         self.unhandled: list[EntityMessage] = []
         self._queued: list[EntityMessage] = []
@@ -560,10 +564,10 @@ class PausedEntity(EntityStop):
             self.shard_stays = entity.planned_stop is not None
             return
         entity.paused = None
-        entity.type.set_target(entity.entity_id, entity.ref)
+        entity.hosted_type.set_target(entity.entity_id, entity.ref)
         for _, message, slot in self.take():
             entity.ref.accept(mailbox_item(message, slot))  # not `deliver`: the caller may be another task than the asker
-        entity.type.passivator.add(entity)
+        entity.hosted_type.passivator.add(entity)
         if self.requested:
             entity.cell.context.passivate()  # which remembers that the actor has requested it
 

@@ -77,7 +77,7 @@ MUTANTS = [
         "D5-commit",
         "the shards of a node that has lost the store wait for their commits",
         "durable/engine/test_lost_store.py::test_ask_whose_commit_has_failed_takes_effect_once_at_the_new_owner",
-        ("Region._cannot_commit", "self.entities.type.has_durable", "False"),
+        ("Region._cannot_commit", "self.entities.hosted_type.has_durable", "False"),
     ),
     mutant(
         "D5-in-doubt",
