@@ -152,7 +152,7 @@ class Peer:
         self.wanted: bool = False
         self.member: bool = False
         self._has_said_goodbye = False  # on the last connection
-        self._has_missed_end = False  # of the last connection, and no warning has said so yet
+        self._may_have_missed_tells = False  # of the last connection, and no warning has said so yet
         self._last_ask = 0
         self._encoding_ask: ReplySlot | None = None  # the ask whose message is being encoded
 
@@ -471,8 +471,8 @@ class Peer:
 
         unsent = connection.link.take_unsent()
         self.resender.on_disconnected(connection.link, connection.handled)
-        self._has_missed_end = connection.link.has_missed_end
-        if connection.link.is_goodbye_unanswered and not self._context.is_leaving():  # after a leave, `close` warns
+        self._may_have_missed_tells = connection.link.may_have_missed_messages
+        if connection.link.lacks_reply_to_goodbye and not self._context.is_leaving():  # after a leave, `close` warns
             self._warn_of_last_tells("this node joins again as a new member")
         uid = connection.link.peer.uid
         held = [held for kind, body in unsent if kind in RESENDABLE and (held := self._requeue(kind, bytes(body), uid))]
@@ -558,9 +558,9 @@ class Peer:
         self.resender.give_up(reason)
 
         # A node that has read the goodbye counts its own tells as delivered. So only this node can warn of them.
-        if self._has_missed_end:
-            self._has_missed_end = False
-            text = "%s has not answered the goodbye of this node: if it has just sent tells here, they may be lost"
+        if self._may_have_missed_tells:
+            self._may_have_missed_tells = False
+            text = "%s has not replied to the goodbye of this node: if it has just sent tells here, they may be lost"
             self._context.throttled_log.warning(("goodbye", self.host, self.port), text, self.node_id)
 
     def statistics(self) -> PeerStatistics:

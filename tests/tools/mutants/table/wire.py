@@ -234,20 +234,20 @@ MUTANTS = [
     mutant(
         "W5-goodbye",
         "a node that is cut off loses its last tells without a warning",
-        "cluster/remote/test_resender.py::test_last_tells_cause_a_warning_only_if_the_goodbye_is_unanswered",
-        ("Resender.on_disconnected", "link.is_goodbye_unanswered", "False"),
+        "cluster/remote/test_resender.py::test_last_tells_cause_a_warning_only_if_the_goodbye_gets_no_reply",
+        ("Resender.on_disconnected", "link.lacks_reply_to_goodbye", "False"),
     ),
     mutant(
         "W5-answer",
         "a clean stop warns of tells that have arrived",
-        "cluster/remote/test_resender.py::test_last_tells_cause_a_warning_only_if_the_goodbye_is_unanswered",
-        ("Link._answer_goodbye", "queue.keeps_written", "False"),
+        "cluster/remote/test_resender.py::test_last_tells_cause_a_warning_only_if_the_goodbye_gets_no_reply",
+        ("Link._reply_to_goodbye", "queue.keeps_written", "False"),
     ),
     mutant(
         "W5-stalled",
         "a goodbye hides the loss of the tells that are stalled in the other direction",
         "cluster/remote/test_resender.py::test_node_warns_if_the_tells_to_it_are_stalled_at_its_goodbye",
-        ("Peer.detach", "connection.link.has_missed_end", "False"),
+        ("Peer.detach", "connection.link.may_have_missed_messages", "False"),
     ),
     mutant(
         "W5-pong",
