@@ -126,6 +126,7 @@ class Peer:
         crossing_dials: decides which connection is kept if both nodes dial.
         problem: why the last dial failed; empty after a success.
         has_other_secret: whether the last dial failed because the two nodes have different secrets.
+        has_said_goodbye: whether the other node has ended the last connection with a goodbye.
         wanted: whether to keep a connection even if nothing waits for it.
         member: whether the node is a member of the cluster. Then it is not given up while it cannot be reached, and it
             is dialled only if it is `wanted`.
@@ -151,7 +152,7 @@ class Peer:
         self.has_other_secret: bool = False
         self.wanted: bool = False
         self.member: bool = False
-        self._has_said_goodbye = False  # on the last connection
+        self.has_said_goodbye: bool = False
         self._may_have_missed_tells = False  # of the last connection, and no warning has said so yet
         self._last_ask = 0
         self._encoding_ask: ReplySlot | None = None  # the ask whose message is being encoded
@@ -477,7 +478,7 @@ class Peer:
         uid = connection.link.peer.uid
         held = [held for kind, body in unsent if kind in RESENDABLE and (held := self._requeue(kind, bytes(body), uid))]
         self.connection = None
-        self._has_said_goodbye = reason.startswith("goodbye")
+        self.has_said_goodbye = reason.startswith("goodbye")
         self.held.put_first(held)
         self.watches.detach()
 
@@ -547,7 +548,7 @@ class Peer:
     def close(self, reason: str) -> None:
         """Turn all messages that wait for a connection into dead letters, because the local node shuts down."""
         # After a goodbye, the recipients have ended. And a program that cancels its system expects to lose messages.
-        is_routine = self._has_said_goodbye or self._runtime.loop.is_cancelled()
+        is_routine = self.has_said_goodbye or self._runtime.loop.is_cancelled()
         for message in self.held.take():
             self._drop(message, reason, quiet="routine" if is_routine else None)
         if not self._runtime.loop.is_cancelled():

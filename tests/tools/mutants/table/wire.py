@@ -250,6 +250,12 @@ MUTANTS = [
         ("Peer.detach", "connection.link.may_have_missed_messages", "False"),
     ),
     mutant(
+        "W5-cut-write",
+        "a goodbye hides the loss of the tells in a write that it cuts off",
+        "cluster/remote/test_resender.py::test_node_warns_if_a_goodbye_cuts_off_its_write",
+        ("Resender.on_disconnected", "link.has_unfinished_write", "False"),
+    ),
+    mutant(
         "W5-pong",
         "a PONG confirms messages that the receiver has ignored",
         "wire/transport/test_confirmations.py::test_no_pong_confirms_messages_that_the_receiver_has_given_up",
