@@ -77,29 +77,38 @@ Caller = Callable[..., Coroutine[Any, Any, Any]]
 
 
 @asynccontextmanager
-async def open_caller(place: str, caller: str) -> AsyncIterator[Caller]:
+async def open_callers(place: str, caller: str) -> AsyncIterator[list[Caller]]:
+    """Yields a caller of the actor in ``place``, and one of a neighbour on its node. Both use the same connection."""
     async with running_cluster(2 if caller == "another node" else 1) as nodes, AsyncExitStack() as stack:
         ref = await start_in(place, nodes[0])
         await nodes[0].proxy(Gated, ref).all()
+        neighbour = (await nodes[0].start(Gated, name="neighbour")).ref
+        nodes[0].client_receptionist().register_service(neighbour)
         if place != "sharded":
             nodes[0].client_receptionist().register_service(ref)
         contacts = [nodes[0].self_node.address]
 
-        def find(access: Any) -> Any:
-            if place == "sharded":
+        def find(access: Any, target: ActorRef[Any]) -> Any:
+            if caller == "its node":
+                return target
+            if place == "sharded" and target is ref:
                 return access.entity_ref("counter", "ann")
-            return access.resolve(ref.address) if access in nodes else access.service_ref(ref.path)
+            return access.resolve(target.address) if access in nodes else access.service_ref(target.path)
 
         if caller == "sync client":
             client = SyncClient(contacts, "shop")
             stack.push_async_callback(anyio.to_thread.run_sync, client.close)
-            yield lambda name, timeout, *args: anyio.to_thread.run_sync(
-                partial(client.proxy(Gated, find(client), call_timeout=timeout).call, getattr(Gated, name), *args)
-            )
+
+            async def call(target: ActorRef[Any], name: str, timeout: float, *args: object) -> Any:
+                proxy = client.proxy(Gated, find(client, target), call_timeout=timeout)
+                return await anyio.to_thread.run_sync(proxy.call, getattr(Gated, name), *args)
         else:
             access = await stack.enter_async_context(ClusterClient(contacts, "shop")) if caller == "client" else nodes[-1]
-            target = ref if caller == "its node" else find(access)
-            yield lambda name, timeout, *args: getattr(access.proxy(Gated, target, call_timeout=timeout), name)(*args)
+
+            async def call(target: ActorRef[Any], name: str, timeout: float, *args: object) -> Any:
+                return await getattr(access.proxy(Gated, find(access, target), call_timeout=timeout), name)(*args)
+
+        yield [partial(call, ref), partial(call, neighbour)]
 
 
 async def check_results_and_errors(call: Caller) -> None:
@@ -113,7 +122,7 @@ async def check_results_and_errors(call: Caller) -> None:
     assert await call("all", 10) == ()  # it has restarted
 
 
-async def check_cancellation_and_full_mailbox(call: Caller, *, can_cancel: bool) -> None:
+async def check_cancellation_and_full_mailbox(call: Caller, call_neighbour: Caller, *, can_cancel: bool) -> None:
     async def give_up(name: str, *args: object) -> None:
         if can_cancel:
             with anyio.move_on_after(0.15):
@@ -124,13 +133,14 @@ async def check_cancellation_and_full_mailbox(call: Caller, *, can_cancel: bool)
 
     Gated.gate = anyio.Event()
     Gated.has_started = anyio.Event()
-    await give_up("wait")
-    await Gated.has_started.wait()
+    while not Gated.has_started.is_set():  # on a busy machine, the caller can give up before the method starts
+        await give_up("wait")
     await give_up("add", 9)
+    await call_neighbour("all", 10)  # the cancellations arrive before this call
     async with anyio.create_task_group() as group:
         for _ in range(6):
             group.start_soon(call, "add", 10, 1)
-        await give_up("all")  # meanwhile, the calls above arrive, and so does the cancellation before them
+        await give_up("all")  # meanwhile, the calls above fill the mailbox
         Gated.gate.set()
     assert await call("all", 10) == (Entry(50), *[Entry(1)] * 6)
 
@@ -139,6 +149,6 @@ async def check_cancellation_and_full_mailbox(call: Caller, *, can_cancel: bool)
 @pytest.mark.parametrize("place", PLACES)
 async def test_caller_sees_the_same_in_each_place(place: str, caller: str) -> None:
     """L23: a result, an `ApplicationError`, a bug, a restart, a cancelled caller and a full mailbox."""
-    async with open_caller(place, caller) as call:
+    async with open_callers(place, caller) as [call, call_neighbour]:
         await check_results_and_errors(call)
-        await check_cancellation_and_full_mailbox(call, can_cancel=caller != "sync client")
+        await check_cancellation_and_full_mailbox(call, call_neighbour, can_cancel=caller != "sync client")
