@@ -180,16 +180,19 @@ async def test_resource_that_opens_overtakes_the_waiting_actors() -> None:
 async def test_handler_that_is_cancelled_while_it_waits_for_its_turn_keeps_what_it_has_received() -> None:
     jobs, received = Jobs(), list[int]()
     sender, receiver = anyio.create_memory_object_stream[int](0)
+    scopes = [anyio.CancelScope() for _ in range(JOBS)]
 
-    async def receive(ctx: Ctx, deadline: float) -> None:
-        with anyio.move_on_at(deadline):
+    async def receive(ctx: Ctx, own: anyio.CancelScope) -> None:
+        with own:
             received.append(await receiver.receive())
         jobs.work()
+        if jobs.done == JOBS // 2:  # the other half waits for its turn
+            for scope in scopes:
+                scope.cancel()
 
     async with ClusteredActorSystem("shop", "127.0.0.1", 0, "one") as system:
-        scopes_end = anyio.current_time() + 0.4  # before the last job starts
-        for _ in range(JOBS):
-            system.spawn(Behaviors.receive(receive)).tell(scopes_end)
+        for scope in scopes:
+            system.spawn(Behaviors.receive(receive)).tell(scope)
         await wait_all_tasks_blocked()
         for number in range(JOBS):
             sender.send_nowait(number)

@@ -12,9 +12,14 @@ import pytest
 
 from casty_trio import Actor, ClusteredActorSystem
 from casty_trio._cluster.membership import split_brain_resolver
+from casty_trio.settings import ActorSettings
+from tests.actors.test_watchdog import block_loop
 from tests.cluster.remote.nodes import until
 
 PAUSE = 2.0
+
+SETTINGS = ActorSettings(blocked_after=1.2)
+"""The watchdog warns only once within `PAUSE`. On a busy machine, too, it must not do so before the collection."""
 
 
 class SlowGarbage:
@@ -27,16 +32,16 @@ class SlowGarbage:
 
 
 def collect_slowly() -> None:
-    time.sleep(0.3)  # the watchdog notices the blocked loop meanwhile
+    block_loop(0.4)  # the watchdog notices the blocked loop meanwhile
     gc.collect(1)  # so that no collection of the young objects starts by itself
     SlowGarbage()
     gc.collect()
-    time.sleep(0.1)
+    block_loop(0.1)
 
 
 def sleep_after_a_short_collection() -> None:
     gc.collect()
-    time.sleep(PAUSE)
+    block_loop(PAUSE)
 
 
 class Worker(Actor):
@@ -54,7 +59,10 @@ async def test_warnings_name_the_cause_of_a_pause(
     monkeypatch.setattr(split_brain_resolver, "SHORT_PAUSE", 0.5)
     gc.collect()
     gc.freeze()  # with the objects of earlier tests, each full collection would be slow
-    async with ClusteredActorSystem("shop") as first, ClusteredActorSystem("shop", seed_nodes=[first.address]) as node:
+    async with (
+        ClusteredActorSystem("shop") as first,
+        ClusteredActorSystem("shop", seed_nodes=[first.address], settings=SETTINGS) as node,
+    ):
         await node.wait_for(2)
         worker = await node.start(Worker, block)
         await worker.work()

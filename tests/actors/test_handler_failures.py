@@ -238,7 +238,9 @@ async def test_actor_that_catches_cancelled_still_stops(autojump_clock: MockCloc
 
 @pytest.mark.parametrize("kind", ["cancellation", "panic", "panic in a nursery"])
 @pytest.mark.parametrize("where", ["handler", "async handler", "task", "pipe", "post_stop"])
-async def test_foreign_cancellation_or_panic_fails_only_the_actor_that_raises_it(kind: str, where: str) -> None:
+async def test_foreign_cancellation_or_panic_fails_only_the_actor_that_raises_it(
+    kind: str, where: str, autojump_clock: MockClock
+) -> None:
     """L2, L8: it would otherwise end the siblings silently, or the whole system."""
     error: BaseException = await kept_cancellation() if kind == "cancellation" else Panic("no value")
     if "nursery" in kind:

@@ -9,7 +9,7 @@ import math
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 from types import FrameType
 from typing import Any
 
@@ -36,7 +36,33 @@ def watchdog_threads() -> list[str]:
 
 
 def block_loop(seconds: float) -> None:
-    time.sleep(seconds)
+    """Sleep in steps, so that a pause of the process does not use up the time in which the watchdog has to look."""
+    for _ in range(round(seconds / 0.02)):
+        time.sleep(0.02)
+
+
+class EnvWithoutPauses(RealEnv):
+    """Its clock advances with each check of the watchdog's thread, so it stands still while the process is paused."""
+
+    passed = 0.0
+
+    def now(self) -> float:
+        return self.passed
+
+    def observe_thread(self, seconds: float, look: Any, name: str) -> Callable[[], None] | None:
+        def advance_and_look(frame: Callable[[], FrameType | None]) -> Any:
+            self.passed += seconds
+            return look(frame)
+
+        return super().observe_thread(seconds, advance_and_look, name)
+
+
+async def next_own_report(events: AsyncIterator[LoopBlocked]) -> LoopBlocked:
+    """The next report about `block_loop`. On a busy machine, other code can take long, too."""
+    while True:
+        event = await anext(events)
+        if event.where.endswith(" in block_loop"):
+            return event
 
 
 def blocks_in_handler() -> Behavior[Any]:
@@ -85,19 +111,22 @@ async def test_blocking_actor_is_reported_with_its_path(
     behavior: Callable[[], Behavior[Any]], caplog: pytest.LogCaptureFixture
 ) -> None:
     """L14: once, with the blocked line, whichever code of the actor blocks. The log entry comes while it blocks."""
-    async with ActorSystem("shop", settings=SETTINGS) as system, system.events(LoopBlocked) as events:
+    async with (
+        ActorSystem("shop", settings=SETTINGS, env=EnvWithoutPauses()) as system,
+        system.events(LoopBlocked) as events,
+    ):
         system.spawn(Behaviors.setup(lambda ctx: parent_of(ctx, behavior())), "team").tell(0.8)
         with anyio.fail_after(30):
-            event = await anext(events)
+            event = await next_own_report(events)
         ended = time.time()
         with anyio.move_on_after(0.3):
-            pytest.fail(f"it was reported again: {await anext(events)}")
+            pytest.fail(f"it was reported again: {await next_own_report(events)}")
     assert isinstance(event, LoopBlocked)
     assert event.path == "/team/slow"
     assert event.where.startswith(f"{__file__}:")
-    assert event.where.endswith(" in block_loop")
     assert 0.2 <= event.seconds < 5
-    [record] = [record for record in caplog.records if record.levelno == logging.WARNING]
+    [record] = [record for record in caplog.records if " in block_loop" in record.getMessage()]
+    assert record.levelno == logging.WARNING
     assert "shop: the event loop has been blocked for 0." in record.getMessage()
     assert f"/team/slow is at {event.where}" in record.getMessage()
     assert record.created < ended - 0.1
@@ -110,11 +139,12 @@ def parent_of(ctx: Ctx, behavior: Behavior[Any]) -> Behavior[Any]:
 
 async def test_no_actor_is_reported_for_other_blocking_code(caplog: pytest.LogCaptureFixture) -> None:
     """L14: neither for the body of the block, nor if many actors block for a short time each."""
-    async with ActorSystem(settings=SETTINGS) as system, system.events(LoopBlocked) as events:
+    async with ActorSystem(settings=SETTINGS, env=EnvWithoutPauses()) as system, system.events(LoopBlocked) as events:
         block_loop(0.8)
-        event = await anext(events)
+        with anyio.fail_after(30):
+            event = await next_own_report(events)
         assert isinstance(event, LoopBlocked)
-        assert (event.path, event.where.endswith(" in block_loop")) == ("", True)
+        assert event.path == ""
         for number in range(40):
             system.spawn(blocks_in_handler(), f"a-{number}").tell(0.02)
         event = await anext(events)
@@ -126,7 +156,7 @@ async def test_no_actor_is_reported_for_other_blocking_code(caplog: pytest.LogCa
 
 async def test_idle_or_busy_loop_is_not_reported() -> None:
     """L14."""
-    async with ActorSystem(settings=ActorSettings(blocked_after=0.5)) as system:
+    async with ActorSystem(settings=ActorSettings(blocked_after=0.5), env=EnvWithoutPauses()) as system:
         events = collect_events(system, LoopBlocked)
         await anyio.sleep(0.9)
         end = time.monotonic() + 0.9

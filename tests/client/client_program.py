@@ -30,7 +30,7 @@ async def program(port: int, prefix: str, report: Callable[..., None]) -> None:
         await report_errors(client, carts, prefix, report)
         await report_concurrent_asks(client, carts, prefix, report)
         with anyio.move_on_after(0.05) as scope:
-            await client.ask(carts, entity_request(f"{prefix}-slow", Late, 1, 0.3))
+            await client.ask(carts, entity_request(f"{prefix}-mute", Ignore))
         report("cancelled", scope.cancelled_caught)
         report("asks", client.statistics().asks, "dropped", client.statistics().dropped)
         carts.tell(ShardEnvelope(entity_id, Put(99)))
@@ -62,13 +62,25 @@ async def report_errors(client: ClusterClient, carts: Carts, prefix: str, report
 async def report_concurrent_asks(client: ClusterClient, carts: Carts, prefix: str, report: Callable[..., None]) -> None:
     """Send concurrent asks whose replies arrive in reverse order."""
     order = list[int]()
+    reply_refs = dict[int, ActorRef[int]]()
+    has_reply = [anyio.Event() for _ in range(10)]
 
     async def ask(number: int) -> None:
-        order.append(await client.ask(carts, entity_request(f"{prefix}-{number}", Late, number, 1 - number / 10)))
+        def request(reply_to: ActorRef[int]) -> ShardEnvelope[Msg]:
+            reply_refs[number] = reply_to
+            return ShardEnvelope(f"{prefix}-{number}", Ignore(reply_to))
+
+        order.append(await client.ask(carts, request, timeout=30))
+        has_reply[number].set()
 
     async with anyio.create_task_group() as tasks:
         for number in range(10):
             tasks.start_soon(ask, number)
+            while number not in reply_refs:
+                await anyio.lowlevel.checkpoint()
+        for number in reversed(range(10)):
+            carts.tell(ShardEnvelope(f"{prefix}-{number}", Late(number, 0, reply_refs[number])))
+            await has_reply[number].wait()
     report("crowd", order)
 
 

@@ -13,6 +13,7 @@ from casty_trio import ClusterClient, ClusteredActorSystem
 from casty_trio.errors import ConnectError, HandshakeError
 from casty_trio.testing import Simulation, simulate
 from tests.client.node_in_thread import NodeInThread
+from tests.client.refusing_port import refusing_port
 from tests.sim.shop import (
     NAME,
     PORT,
@@ -94,10 +95,14 @@ def test_client_calls_its_discovery_again_when_all_contact_points_refuse() -> No
 @pytest.mark.anyio
 async def test_error_says_that_nobody_listens_at_a_contact_point(anyio_backend_name: str) -> None:
     """K1, K6: in a note of `ConnectError`. The error of anyio hides the reason."""
-    with pytest.raises(ConnectError) as caught:
-        async with ClusterClient([("127.0.0.1", 1)], NAME, connect_timeout=0.2):
-            pytest.fail("the client connected")
-    assert caught.value.__notes__ == ["127.0.0.1:1: Connection refused"]
+    with refusing_port() as port:
+        for timeout in (0.2, 5):  # on a busy machine, the short one can end before the first dial
+            with pytest.raises(ConnectError) as caught:
+                async with ClusterClient([("127.0.0.1", port)], NAME, connect_timeout=timeout):
+                    pytest.fail("the client connected")
+            if caught.value.__notes__ != [f"127.0.0.1:{port}: it has not replied"]:
+                break
+    assert caught.value.__notes__ == [f"127.0.0.1:{port}: Connection refused"]
 
 
 def test_error_names_a_discovery_that_does_not_return() -> None:
