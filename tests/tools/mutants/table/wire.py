@@ -253,7 +253,7 @@ MUTANTS = [
         "W5-cut-write",
         "a goodbye hides the loss of the tells in a write that it cuts off",
         "cluster/remote/test_resender.py::test_node_warns_if_a_goodbye_cuts_off_its_write",
-        ("Resender.on_disconnected", "link.has_unfinished_write", "False"),
+        ("Resender.on_disconnected", "link.cut_off_messages()", "[]"),
     ),
     mutant(
         "W5-pong",
