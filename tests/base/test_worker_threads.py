@@ -6,12 +6,13 @@ So each Python has to run these tests, and `INTERPRETER_PATHS` in noxfile.py lis
 import asyncio
 import threading
 from contextvars import ContextVar
+from types import FrameType
 
 import anyio
 import pytest
 
 from casty_trio._base.event_loop.worker_threads import has_worker_thread
-from tests.helpers.event_loops import only_on_asyncio
+from tests.helpers.event_loops import only_on_asyncio, only_on_trio
 
 pytestmark = pytest.mark.anyio
 
@@ -56,3 +57,31 @@ async def test_thread_of_anyio_is_found_by_its_context() -> None:
             assert has_worker_thread(owner, block)
         finally:
             may_end.set()
+
+
+@only_on_trio
+@pytest.mark.parametrize(
+    ("stop_in", "is_found"), [("run", True), ("_handle_job", True), ("capture", True), ("deliver_worker_fn_result", False)]
+)
+async def test_thread_of_trio_is_found_from_the_call_until_its_function_ends(
+    stop_in: str, is_found: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """F19: Trio calls the function also if its task is cancelled while the thread waits for a processor."""
+    has_stopped, may_go_on = threading.Event(), threading.Event()
+
+    def stop(frame: FrameType, event: str, _: object) -> None:
+        if event == "call" and frame.f_code.co_name == stop_in:
+            has_stopped.set()
+            may_go_on.wait(30)
+
+    monkeypatch.setattr("trio._core._thread_cache.THREAD_CACHE._idle_workers", {})  # only a new thread calls `stop`
+    monkeypatch.setattr(threading, "_profile_hook", stop)
+    owner.set(stop)
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(anyio.to_thread.run_sync, int)
+        try:
+            await anyio.wait_all_tasks_blocked()
+            assert has_stopped.wait(30)
+            assert has_worker_thread(owner, stop) == is_found
+        finally:
+            may_go_on.set()

@@ -13,7 +13,7 @@ import threading
 from contextlib import suppress
 from contextvars import Context, ContextVar
 from functools import partial
-from types import BuiltinMethodType, FrameType
+from types import BuiltinMethodType, CellType, FrameType, FunctionType
 from typing import Any, Final, cast
 
 LIBRARY_FRAMES: Final = 7
@@ -25,13 +25,12 @@ THREAD_POOLS: Final = ("anyio.", "trio.", "concurrent.futures.")
 
 def has_worker_thread(variable: ContextVar[Any], value: object = ...) -> bool:
     """Whether another thread runs a function in a context in which a variable has this value; by default, any but None."""
+    held = [_next_job_of(thread) for thread in threading.enumerate()]  # first, because a job moves from there to a frame
     for thread, innermost in sys._current_frames().items():  # pyright: ignore[reportPrivateUsage] # it is documented
         frames = [] if thread == threading.get_ident() else _stack(innermost)[-LIBRARY_FRAMES:]
-        held = [each for frame in frames if _is_library(frame) for each in list(frame.f_locals.values())]
-        values = [context.get(variable) for each in held for context in _contexts_in(each)]
-        if any(each is not None if value is ... else each is value for each in values):
-            return True
-    return False
+        held += [each for frame in frames for each in _held_by(frame)]
+    values = [context.get(variable) for each in held for context in _contexts_in(each)]
+    return any(each is not None if value is ... else each is value for each in values)
 
 
 def exit_despite_threads(variable: ContextVar[Any], code: int) -> None:
@@ -48,6 +47,12 @@ def exit_despite_threads(variable: ContextVar[Any], code: int) -> None:
         threading.Thread(target=wait, name="casty_trio exit", daemon=True).start()
 
 
+def _next_job_of(thread: threading.Thread) -> object:
+    """What Trio has handed to a thread that has not woken up yet, or None. No cancellation takes it back."""
+    worker: object = getattr(getattr(thread, "_target", None), "__self__", None)
+    return getattr(worker, "_job", None) if type(worker).__module__.startswith("trio.") else None
+
+
 def _stack(innermost: FrameType) -> list[FrameType]:
     frames = [innermost]
     while frames[-1].f_back is not None:
@@ -55,19 +60,24 @@ def _stack(innermost: FrameType) -> list[FrameType]:
     return frames
 
 
-def _is_library(frame: FrameType) -> bool:
-    return str(frame.f_globals.get("__name__")).startswith(THREAD_POOLS)
+def _held_by(frame: FrameType) -> list[object]:
+    """The local variables of a frame of a thread pool, unless Trio only delivers the result in it."""
+    is_library = str(frame.f_globals.get("__name__")).startswith(THREAD_POOLS)
+    has_ended = frame.f_code.co_name == "_handle_job" and "result" in frame.f_locals
+    return list(frame.f_locals.values()) if is_library and not has_ended else []
 
 
 def _contexts_in(value: object, depth: int = 4) -> list[Context]:
     """Find the `Context` objects in ``value``, a local variable of a worker thread, up to ``depth`` references deep.
 
-    For example, an executor has a work item with ``partial(context.run, function)``.
+    For example, an executor has a work item with ``partial(context.run, function)``, and a job of Trio has a closure.
     """
     if isinstance(value, Context):
         return [value]
     if type(value).__name__ == "_WorkItem":
         parts: list[object] = list(cast("dict[str, object]", vars(value)).values())
+    elif isinstance(value, FunctionType) and value.__module__ == "trio._threads":
+        parts = list(value.__closure__ or ())
     else:
-        parts = gc.get_referents(value) if type(value) in (partial, BuiltinMethodType, tuple) else []
+        parts = gc.get_referents(value) if type(value) in (partial, BuiltinMethodType, CellType, tuple) else []
     return [context for part in parts if depth for context in _contexts_in(part, depth - 1)]
