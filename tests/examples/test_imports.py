@@ -164,11 +164,20 @@ async def test_paying_tenant_goes_first(service: Service) -> None:
     assert await service.order_of_downloads({"globex": 2, "acme": 2}) == ["acme", "acme", "globex", "globex"]
 
 
-async def test_document_waits_as_long_as_the_api_demands(service: Service) -> None:
+async def test_document_waits_as_long_as_the_api_demands(service: Service, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A second of this API lasts a minute, because real time passes, too."""
+
+    async def demand_minutes(response: httpx2.Response) -> None:
+        if "Retry-After" in response.headers:
+            response.headers["Retry-After"] = str(60 * int(response.headers["Retry-After"]))
+
+    api = httpx2.ASGITransport(fake.create_app(lambda: service.system.now().timestamp() / 60))
+    client = httpx2.AsyncClient(transport=api, base_url="http://fake", event_hooks={"response": [demand_minutes]})
+    monkeypatch.setattr(team, "http", client)
     while (await team.http.post("/labels", content="another program")).is_success:
         pass
     assert (await service.start("1", "acme", ["a.txt"])).status == "running"
-    await service.system.advance(1.1)
+    await service.system.advance(66)
     assert (await service.progress("1")).status == "done"
     assert (await service.calls("refusal")).count("acme/a.txt") == 1
 

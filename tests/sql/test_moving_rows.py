@@ -34,6 +34,7 @@ from casty_trio.sql._outbox import take_rows
 from casty_trio.stores import MemoryStore, SqliteStore, StateStore
 from casty_trio.testing import TestSystem
 from tests.helpers.event_loops import long_on_asyncio
+from tests.helpers.outages import timeout_that_fails_after
 from tests.sql.sessions import new_database, query
 from tests.sql.test_outbox import Approval, Lines, Note, Notebook, Review
 from tests.stores import postgres
@@ -345,8 +346,8 @@ async def test_log_and_errors_name_an_open_transaction_that_stalls_sqlite(
         await system.entity(Notebook, "book").add("before")
         with session(path) as connection:
             Outbox(path).start_sync(connection, Note, "1", "line")
-            with pytest.raises(StoreUnavailableError, match=cause):
-                await system.entity(Notebook, "book", call_timeout=1.5).add("meanwhile")
+            with timeout_that_fails_after(1.25) as timeout, pytest.raises(StoreUnavailableError, match=cause):
+                await system.entity(Notebook, "book", call_timeout=timeout).add("meanwhile")
             await until(
                 lambda: any(cause in each.getMessage() for each in caplog.records if each.levelno >= logging.WARNING)
             )

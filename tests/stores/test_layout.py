@@ -27,6 +27,7 @@ from casty_trio.settings import ActorSettings
 from casty_trio.stores import PostgresStore, StateStore
 from tests.durable.engine.accounts import account, deposit
 from tests.helpers.event_loops import long_on_asyncio
+from tests.helpers.outages import timeout_that_fails_after
 from tests.stores.conformance import check_state_store
 from tests.stores.migrations import add_migration, added_columns, run_sql
 from tests.stores.postgres import new_database, query
@@ -124,8 +125,8 @@ async def test_node_refuses_a_newer_layout(
     monkeypatch.undo()
     reason = "the tables have layout 2, and this version of casty_trio supports layout 1: update casty_trio"
     async with ActorSystem(store=location, settings=Settings(ActorSettings(grace=0.1))) as system:
-        with pytest.raises(StoreUnavailableError, match=reason):
-            await system.ask(system.spawn(account("ann")), deposit(1), timeout=2)
+        with timeout_that_fails_after(1.75) as timeout, pytest.raises(StoreUnavailableError, match=reason):
+            await system.ask(system.spawn(account("ann")), deposit(1), timeout=timeout)
     assert reason in caplog.text
     assert run_sql(location, "SELECT id FROM casty_entity") == []
 
@@ -238,8 +239,8 @@ async def test_system_without_heartbeats_cannot_write_to_sqlite_after_an_incompa
         add_migration(monkeypatch, "UPDATE casty_entity SET state = state")  # changes only rows
         await identity_of(parse_store(location))
         monkeypatch.undo()
-        with pytest.raises(StoreUnavailableError, match="update casty_trio"):
-            await system.ask(ann, deposit(1), timeout=2)
+        with timeout_that_fails_after(1.75) as timeout, pytest.raises(StoreUnavailableError, match="update casty_trio"):
+            await system.ask(ann, deposit(1), timeout=timeout)
     assert run_sql(location, "SELECT revision FROM casty_entity") == [(1,)]
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 import shlex
 from functools import partial
@@ -13,6 +14,7 @@ import pytest
 import trio
 
 from casty_trio import ActorSystem, ClusterClient, ClusteredActorSystem, Entity
+from casty_trio._actors.diagnostics import watchdog
 from casty_trio._base.env import Env
 from casty_trio._base.errors import WrongStoreError
 from casty_trio._cli.commands import main
@@ -51,9 +53,10 @@ async def enter(block: ActorSystem | ClusterClient) -> None:
 @pytest.mark.parametrize("first", [ActorSystem, ClusteredActorSystem])
 @pytest.mark.parametrize("second", [ActorSystem, ClusteredActorSystem, partial(ClusterClient, None)])
 async def test_system_with_another_name_is_refused_at_its_start(
-    first: Any, second: Any, caplog: pytest.LogCaptureFixture
+    first: Any, second: Any, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """D16."""
+    monkeypatch.setattr(watchdog, "CLUSTERED_LIMIT", math.inf)  # it would log a pause of a busy machine
     store = MemoryStore()
     await enter(first("production", store=store))
     with pytest.raises(WrongStoreError, match="`python -m casty_trio state rename STORE production staging`"):

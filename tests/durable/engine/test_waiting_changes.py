@@ -34,7 +34,7 @@ class StrictStore(MemoryStore):
         return await super().commit(commits)
 
 
-async def test_actors_with_the_same_id_do_not_block_the_store() -> None:
+async def test_actors_with_the_same_id_do_not_block_the_store(autojump_clock: MockClock) -> None:
     async with ActorSystem(store=StrictStore()) as system:
         for _ in range(3):
             system.spawn(account("ann")).tell(Balance(system.dead_letters))
