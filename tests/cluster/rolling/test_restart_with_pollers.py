@@ -66,7 +66,8 @@ async def test_real_processes_with_pollers_restart_in_turn() -> None:
                     await nodes.say(name, "leave")
                     if name == NODES[0]:
                         await nodes.say(JOINING, "go")
-                    await nodes.wait(lambda name=name: name in nodes.ended, MAX_LEAVE, f"{name} to end")  # type: ignore[misc] # a lambda with a default
+                    await nodes.wait(lambda name=name: nodes.nodes[name].how == "left", MAX_LEAVE, f"{name} to leave")  # type: ignore[misc] # a lambda with a default
+                    await nodes.wait(lambda name=name: name in nodes.ended, TIMEOUT, f"{name} to end")  # type: ignore[misc] # a lambda with a default
                     await nodes.start(name, NODES)
                     await nodes.agreed(*NODES, JOINING, within=TIMEOUT)
                 await askers.wait_balanced(4)

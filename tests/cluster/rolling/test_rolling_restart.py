@@ -81,7 +81,7 @@ async def test_rolling_restart_of_real_processes_loses_nothing() -> None:
         await nodes.agreed(*NODES, within=TIMEOUT)
         contacts = [(child.HOST, nodes.nodes[name].port) for name in NODES]
         async with ClusterClient(contacts, child.NAME, messages=[Work]) as client:
-            load = Load(client, Random(0))
+            load = Load(client, Random(0), late_timeout=TIMEOUT)  # the default leaves them only 2 s to spare
             async with load.running():
                 for name in NODES:
                     await restart(name)

@@ -12,6 +12,7 @@ from random import Random
 import anyio
 
 from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusterClient, ClusteredActorSystem, ServiceKey, Topic
+from casty_trio._base.settings import ASK_TIMEOUT
 from casty_trio.errors import AskError
 
 WORK_SECONDS = 0.05
@@ -105,14 +106,18 @@ def spawn_late_services(system: ClusteredActorSystem, finish: Callable[[Work], N
 class Load:
     """Sends tells and asks through a client, and compares them with the messages that the nodes have handled.
 
+    Parameters:
+        late_timeout: the timeout of the asks with a late reply. All other asks have the default timeout.
+
     Attributes:
         expected: the labels that the nodes have to record.
     """
 
-    def __init__(self, client: ClusterClient, rng: Random) -> None:
+    def __init__(self, client: ClusterClient, rng: Random, late_timeout: float = ASK_TIMEOUT) -> None:
         self.expected: set[str] = set()
         self._client = client
         self._rng = rng
+        self._late_timeout = late_timeout
         self._failed_asks: list[str] = []
         self._is_stopping = False
 
@@ -146,12 +151,13 @@ class Load:
         return self._rng.choice(self._client.lookup(key).instances).ref
 
     async def _call(self, target: str, find: Callable[[], ActorRef[Work]]) -> None:
+        timeout = self._late_timeout if target in LATE_REPLIES else ASK_TIMEOUT
         while not self._is_stopping:
             ref = find()
             ref.tell(Work(self._next_label(target)))
             label = self._next_label(target)
             try:
-                assert await self._client.ask(ref, partial(Work, label)) == label
+                assert await self._client.ask(ref, partial(Work, label), timeout=timeout) == label
             except AskError as error:
                 self._failed_asks.append(f"{label} failed: {error!r}")
                 return
