@@ -57,11 +57,11 @@ class EnvWithoutPauses(RealEnv):
         return super().observe_thread(seconds, advance_and_look, name)
 
 
-async def next_own_report(events: AsyncIterator[LoopBlocked]) -> LoopBlocked:
+async def next_own_report(events: AsyncIterator[object]) -> LoopBlocked:
     """The next report about `block_loop`. On a busy machine, other code can take long, too."""
     while True:
         event = await anext(events)
-        if event.where.endswith(" in block_loop"):
+        if isinstance(event, LoopBlocked) and event.where.endswith(" in block_loop"):
             return event
 
 
