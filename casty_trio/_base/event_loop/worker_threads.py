@@ -48,7 +48,7 @@ def exit_despite_threads(variable: ContextVar[Any], code: int) -> None:
 
 
 def _next_job_of(thread: threading.Thread) -> object:
-    """What Trio has handed to a thread that has not woken up yet, or None. No cancellation takes it back."""
+    """The job that Trio has handed to a thread that has not woken up yet, or None. No cancellation takes it back."""
     worker: object = getattr(getattr(thread, "_target", None), "__self__", None)
     return getattr(worker, "_job", None) if type(worker).__module__.startswith("trio.") else None
 
