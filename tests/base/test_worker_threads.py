@@ -5,11 +5,13 @@ So each Python has to run these tests, and `INTERPRETER_PATHS` in noxfile.py lis
 
 import asyncio
 import threading
+import weakref
 from contextvars import ContextVar
 from types import FrameType
 
 import anyio
 import pytest
+import trio
 
 from casty_trio._base.event_loop.worker_threads import has_worker_thread
 from tests.helpers.event_loops import only_on_asyncio, only_on_trio
@@ -55,6 +57,24 @@ async def test_thread_of_anyio_is_found_by_its_context() -> None:
         try:
             await started.wait()
             assert has_worker_thread(owner, block)
+        finally:
+            may_end.set()
+
+
+async def test_search_does_not_touch_a_proxy_among_the_arguments_of_a_thread(anyio_backend_name: str) -> None:
+    """Its error would end the node as soon as any step fails."""
+    started, may_end = threading.Event(), threading.Event()
+
+    def block(_: object) -> None:
+        started.set()
+        may_end.wait(30)
+
+    to_thread = trio.to_thread if anyio_backend_name == "trio" else anyio.to_thread
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(to_thread.run_sync, block, weakref.proxy(threading.Event()))
+        try:
+            await anyio.to_thread.run_sync(started.wait, 30)
+            assert not has_worker_thread(owner, block)
         finally:
             may_end.set()
 

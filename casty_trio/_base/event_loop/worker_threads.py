@@ -10,10 +10,11 @@ import gc
 import os
 import sys
 import threading
+from collections.abc import Iterator
 from contextlib import suppress
 from contextvars import Context, ContextVar
 from functools import partial
-from types import BuiltinMethodType, CellType, FrameType, FunctionType
+from types import BuiltinMethodType, FrameType, FunctionType
 from typing import Any, Final, cast
 
 LIBRARY_FRAMES: Final = 7
@@ -25,11 +26,7 @@ THREAD_POOLS: Final = ("anyio.", "trio.", "concurrent.futures.")
 
 def has_worker_thread(variable: ContextVar[Any], value: object = ...) -> bool:
     """Whether another thread runs a function in a context in which a variable has this value; by default, any but None."""
-    held = [_next_job_of(thread) for thread in threading.enumerate()]  # first, because a job moves from there to a frame
-    for thread, innermost in sys._current_frames().items():  # pyright: ignore[reportPrivateUsage] # it is documented
-        frames = [] if thread == threading.get_ident() else _stack(innermost)[-LIBRARY_FRAMES:]
-        held += [each for frame in frames for each in _held_by(frame)]
-    values = [context.get(variable) for each in held for context in _contexts_in(each)]
+    values = (context.get(variable) for each in _held_by_threads() for context in _contexts_in(each))
     return any(each is not None if value is ... else each is value for each in values)
 
 
@@ -45,6 +42,14 @@ def exit_despite_threads(variable: ContextVar[Any], code: int) -> None:
 
     if has_worker_thread(variable):
         threading.Thread(target=wait, name="casty_trio exit", daemon=True).start()
+
+
+def _held_by_threads() -> Iterator[object]:
+    """What the other threads hold. It is lazy, because each attempt that waits for a thread repeats the search."""
+    yield from map(_next_job_of, threading.enumerate())  # first, because a job moves from there to a frame
+    for thread, innermost in sys._current_frames().items():  # pyright: ignore[reportPrivateUsage] # it is documented
+        for frame in [] if thread == threading.get_ident() else _stack(innermost)[-LIBRARY_FRAMES:]:
+            yield from _held_by(frame)
 
 
 def _next_job_of(thread: threading.Thread) -> object:
@@ -72,12 +77,12 @@ def _contexts_in(value: object, depth: int = 4) -> list[Context]:
 
     For example, an executor has a work item with ``partial(context.run, function)``, and a job of Trio has a closure.
     """
-    if isinstance(value, Context):
+    if type(value) is Context:  # `isinstance` would run the code of a proxy, which may raise an error
         return [value]
+    if type(value) is FunctionType and value.__module__ == "trio._threads":
+        return [each for each in gc.get_referents(*value.__closure__ or ()) if type(each) is Context]
     if type(value).__name__ == "_WorkItem":
         parts: list[object] = list(cast("dict[str, object]", vars(value)).values())
-    elif isinstance(value, FunctionType) and value.__module__ == "trio._threads":
-        parts = list(value.__closure__ or ())
     else:
-        parts = gc.get_referents(value) if type(value) in (partial, BuiltinMethodType, CellType, tuple) else []
+        parts = gc.get_referents(value) if type(value) in (partial, BuiltinMethodType, tuple) else []
     return [context for part in parts if depth for context in _contexts_in(part, depth - 1)]
