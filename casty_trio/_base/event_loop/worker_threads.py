@@ -45,7 +45,7 @@ def exit_despite_threads(variable: ContextVar[Any], code: int) -> None:
 
 
 def _held_by_threads() -> Iterator[object]:
-    """What the other threads hold. It is lazy, because each attempt that waits for a thread repeats the search."""
+    """Yield the objects that other threads hold, lazily: each attempt that waits for a thread repeats the search."""
     yield from map(_next_job_of, threading.enumerate())  # first, because a job moves from there to a frame
     for thread, innermost in sys._current_frames().items():  # pyright: ignore[reportPrivateUsage] # it is documented
         for frame in [] if thread == threading.get_ident() else _stack(innermost)[-LIBRARY_FRAMES:]:
