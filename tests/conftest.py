@@ -26,8 +26,6 @@ settings.register_profile("thorough", FIXED, max_examples=50)
 settings.register_profile("deep", max_examples=5_000, deadline=None, print_blob=True)
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "dev"))
 
-# These tests use the syntax of Python 3.12 or the deferred annotations of 3.14, so an older Python cannot import them.
-collect_ignore_glob = [f"**/*_py3{minor}.py" for minor in (12, 14) if sys.version_info < (3, minor)]
 collect_ignore = [] if sys.platform == "win32" else ["windows"]  # `nox -s wine` runs them
 
 

@@ -30,7 +30,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - run: python -m pip install --constraint constraints.txt nox
       - id: list
         shell: bash # with pipefail
@@ -63,12 +63,12 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - { python: "3.11", session: lint }
-          - { python: "3.11", session: types }
-          - { python: "3.11", session: docs }
-          - { python: "3.11", session: wheel }
-          - { python: "3.11", session: faults, arguments: simulate --seconds 60 }
-          - { python: "3.14", session: tests, arguments: -m servers tests/client tests/web/test_killed_workers.py tests/web/test_servers.py }
+          - { python: "3.15", session: lint }
+          - { python: "3.15", session: types }
+          - { python: "3.15", session: docs }
+          - { python: "3.15", session: wheel }
+          - { python: "3.15", session: faults, arguments: simulate --seconds 60 }
+          - { python: "3.15", session: tests, arguments: -m servers tests/client tests/web/test_killed_workers.py tests/web/test_servers.py }
     steps:
       - uses: actions/checkout@v5
         with:
@@ -88,10 +88,10 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - uses: mamba-org/setup-micromamba@v2
       - run: micromamba create --yes --prefix "$PWD/.nox/kubernetes" --channel conda-forge kubernetes-server etcd
-      - run: npm install --global azurite@3.35.0
+      - run: npm install --global azurite@3.38.0
       - run: sudo apt-get update && sudo apt-get install --yes pgbouncer prometheus # the runner has Chromium
       - run: python -m pip install --constraint constraints.txt nox uv
       - run: nox -s tests -- servers
@@ -105,7 +105,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version: "3.15"
       - run: python -m pip install --constraint constraints.txt nox uv
       - run: nox -s tests
 
@@ -118,7 +118,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version: "3.15"
       - run: python -m pip install --constraint constraints.txt . pytest pytest-timeout
       - run: python -m pytest --noconftest tests/windows
 

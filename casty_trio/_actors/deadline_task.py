@@ -5,17 +5,14 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 from contextvars import Context
-from typing import Generic, TypeVar
 
 import anyio
 
 from casty_trio._base.deadlines import DeadlineHeap, Expiring
 from casty_trio._base.event_loop import current_time
 
-X = TypeVar("X", bound=Expiring)
 
-
-class Deadlines(Generic[X]):
+class Deadlines[X: Expiring]:
     """Calls `Expiring.expire` when the deadline of an entry has passed. One task serves all entries."""
 
     def __init__(self) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import heapq
 import math
 from collections.abc import Callable, Iterator
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 import msgspec
 
@@ -55,12 +55,10 @@ def _do_nothing() -> None:
     """Replaces the function of a closed entry."""
 
 
-E = TypeVar("E", bound=_Closable)
-
 _SLACK = 64
 
 
-class DeadlineHeap(Generic[E]):
+class DeadlineHeap[E: _Closable]:
     """Entries sorted by deadline, and then by the order in which they were added."""
 
     __slots__ = ("_added", "_heap", "_limit")

@@ -13,7 +13,7 @@ from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from heapq import heappop, heappush
 from itertools import islice
-from typing import Final, Literal, NamedTuple, TypeAlias
+from typing import Final, Literal, NamedTuple
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import msgspec
@@ -143,7 +143,7 @@ class Every(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, tag="
         return timedelta(milliseconds=_milliseconds(self))
 
 
-Recurrence: TypeAlias = Cron | Every
+Recurrence = Cron | Every
 
 
 def check_recurrence(what: str, value: object) -> None:
@@ -265,7 +265,7 @@ def _check_expression(expression: str) -> None:
 
     try:
         next(CronSim(expression, datetime(2000, 1, 1)))
-    except (CronSimError, StopIteration):
+    except CronSimError, StopIteration:
         raise SettingsError(f"the cron expression {expression!r} never fires: none of its months has such a day") from None
 
     _check_steps(expression)
@@ -297,7 +297,7 @@ def _check_zone(zone: str) -> None:
         if zone in ("localtime", "posixrules"):  # these files differ between machines
             raise ZoneInfoNotFoundError(zone)
         local_time(0.0, zone)
-    except (ZoneInfoNotFoundError, ValueError, OSError):
+    except ZoneInfoNotFoundError, ValueError, OSError:
         raise SettingsError(
             f"there is no time zone {zone!r:.200}: use a name such as 'Europe/Berlin'. If the name is right, this machine "
             "lacks the database of zones: install the package tzdata"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 import traceback
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 
 from casty_trio._base.error_text import describe_error
 from casty_trio._base.failures import linked_errors
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from types import TracebackType
 
 
-ExcInfo: TypeAlias = "tuple[type[BaseException], BaseException, TracebackType | None]"
+type ExcInfo = tuple[type[BaseException], BaseException, TracebackType | None]
 
 KEPT_ENTRIES: Final = 100
 """The number of entries that `shorten_tracebacks` keeps at each end of a traceback."""

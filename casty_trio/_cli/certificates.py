@@ -176,7 +176,7 @@ def _write(folder: Path, name: str, made: CertifiedKey) -> None:
     _create(certfile, made.certificate)
     try:
         _create(keyfile, made.key)
-    except (SettingsError, OSError):
+    except SettingsError, OSError:
         certfile.unlink()
         raise
     sys.stdout.write(f"{certfile}\n{keyfile}\n")

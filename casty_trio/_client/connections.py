@@ -165,7 +165,7 @@ class ClientConnection(ABC):
 
             try:
                 link.write(message.kind, message.body)
-            except (LinkClosedError, LinkFullError):
+            except LinkClosedError, LinkFullError:
                 return
             except MessageTooLargeError as error:
                 self._buffer.remove_first()

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager, nullcontext, suppress
-from typing import Final, TypeVar
+from typing import Final
 
 import anyio
 from msgspec.structs import replace
@@ -38,8 +38,6 @@ from casty_trio.errors import (
     OverloadedError,
     StoreUnavailableError,
 )
-
-T = TypeVar("T")
 
 IDLE_TIME: Final = 5.0
 """Seconds without a call after which the connection to the store is closed. A database allows only few connections."""
@@ -126,7 +124,7 @@ class ClientRuns:
         try:
             with untraced():
                 reply = await self._runtime.ask(self._ref, lambda _: frame, max(0.0, deadline - clock()), watch=False)
-        except (AskTimeoutError, MailboxFullError, OutcomeUnknownError, OverloadedError):
+        except AskTimeoutError, MailboxFullError, OutcomeUnknownError, OverloadedError:
             await anyio.sleep_until(min(clock() + PAUSE, deadline))
             return None
 
@@ -170,7 +168,7 @@ class _StoreConnection:
         self._used_at = -math.inf
         self._closes_later = False
 
-    async def attempt(self, call: StoreCall[T]) -> T:
+    async def attempt[T](self, call: StoreCall[T]) -> T:
         # The first failure may only show that the database has restarted since the previous call.
         if self._failures > 1 and self._contact.connected is not None and anyio.current_time() < self._used_at + AVOID_TIME:
             raise _AskContactError

@@ -21,7 +21,7 @@ from __future__ import annotations
 import math
 from collections.abc import AsyncGenerator, Collection
 from contextlib import asynccontextmanager
-from typing import Final, TypeAlias
+from typing import Final
 
 import anyio
 import msgspec
@@ -37,7 +37,7 @@ from casty_trio.errors import SettingsError, SystemClosedError, UsageError, Wait
 BARRIERS: Final = "$barriers"
 """The key in the topic registry under which nodes announce their waiting `barrier` calls, and which calls may continue."""
 
-PartyId: TypeAlias = tuple[str, int]
+type PartyId = tuple[str, int]
 """Identifies one `barrier` call: the uid of its node, and the number of the call on that node."""
 
 

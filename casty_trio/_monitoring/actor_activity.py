@@ -12,7 +12,7 @@ import math
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from itertools import islice
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 from urllib.parse import unquote
 
 import anyio
@@ -46,7 +46,7 @@ from casty_trio._monitoring.stored_values import MAX_MESSAGE_LENGTH, call_text
 from casty_trio._wire.serialization.encoded_message import decode_for_logs
 from casty_trio._wire.serialization.types.secret_values import masked_repr
 
-Cell: TypeAlias = ActorCell[Any]
+type Cell = ActorCell[Any]
 
 CELLS_PER_BATCH: Final = 10_000
 """The number of actors that are examined in one turn of the event loop. This takes a few milliseconds."""

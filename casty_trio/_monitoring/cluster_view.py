@@ -6,7 +6,7 @@ import heapq
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import unquote
 
 import anyio
@@ -54,8 +54,6 @@ from casty_trio.errors import AskError, AskTimeoutError, RequestRefusedError, St
 if TYPE_CHECKING:
     from casty_trio._node.runtime.runtime import ClusterRuntime
 
-T = TypeVar("T")
-U = TypeVar("U")
 
 PART_TIMEOUT: Final = 0.7
 """Seconds that a member has for its part of a reply."""
@@ -77,10 +75,10 @@ REFUSALS: Final = {
 
 LAST_MEMBER: Final = "no other member could take over from {}: start another node first"
 
-Control: TypeAlias = requests.ControlWorkflow | BulkAction
+type Control = requests.ControlWorkflow | BulkAction
 
 
-class Parts(NamedTuple, Generic[T]):
+class Parts[T](NamedTuple):
     """The replies of the members to one request, and the node ids of those that have not replied in time."""
 
     of: dict[Member, T]
@@ -195,7 +193,7 @@ class ClusterView:
             raise RequestRefusedError(f"{escaped(node_id)} is not a member: these are {known}")
         return found
 
-    async def _gather(self, request: Request, part: type[T], members: Sequence[Member] | None = None) -> Parts[T]:
+    async def _gather[T](self, request: Request, part: type[T], members: Sequence[Member] | None = None) -> Parts[T]:
         """Send a request to members concurrently, by default to all, and collect their replies of the type ``part``."""
         members = self._members if members is None else members
         found: dict[Member, T] = {}
@@ -215,7 +213,7 @@ class ClusterView:
         silent = tuple(member.node_id for member in members if member not in found)
         return Parts({member: found[member] for member in members if member in found}, silent)
 
-    async def _part(self, member: Member, request: Request, part: type[T], timeout: float) -> T:
+    async def _part[T](self, member: Member, request: Request, part: type[T], timeout: float) -> T:
         if member.uid == self._runtime.uid:
             own: Any = await self._own.part(request)
             return own  # type: ignore[no-any-return] # the class of a part follows from its request
@@ -468,7 +466,7 @@ def _action_text(request: Control, kind: str, workflow_id: str) -> str:
     return f"{verb} {escaped(kind)}/{escaped(workflow_id)}{how}"
 
 
-async def _both(first: Callable[[], Awaitable[T]], second: Callable[[], Awaitable[U]]) -> tuple[T, U]:
+async def _both[T, U](first: Callable[[], Awaitable[T]], second: Callable[[], Awaitable[U]]) -> tuple[T, U]:
     """Await two calls concurrently."""
     firsts = list[T]()
     seconds = list[U]()

@@ -7,7 +7,7 @@ while the store is unavailable, and in a cluster without one. Then a node uses t
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final
 
 import anyio
 
@@ -17,15 +17,13 @@ from casty_trio._stores.records import StateClaim
 from casty_trio._stores.state_store import StateStore
 from casty_trio._stores.system_records import DASHBOARD, decode_record, update_record
 
-T = TypeVar("T")
-
 MAX_ENTRIES: Final = 1_000
 """The number of the latest logouts, and of the latest forms, that are kept."""
 
-Forms: TypeAlias = dict[str, FormState]
+Forms = dict[str, FormState]
 """The states of forms by their random keys, the oldest one first."""
 
-Logouts: TypeAlias = dict[str, float]
+Logouts = dict[str, float]
 """The times of logouts by the keys of their sessions, the oldest one first."""
 
 
@@ -86,7 +84,7 @@ class DashboardRecords:
         await self._update("forms", Forms, update)
         return previous
 
-    async def _update(self, row: str, cls: type[T], update: Callable[[T | None], T]) -> None:
+    async def _update[T](self, row: str, cls: type[T], update: Callable[[T | None], T]) -> None:
         claim = StateClaim(DASHBOARD, row, int.from_bytes(self._env.token(8)) >> 1 | 1)
         async with self._writing:
             await update_record(self._store, claim, cls, update)

@@ -1,8 +1,8 @@
 """Numbers and durations as text for people."""
 
-from typing import Final, TypeAlias
+from typing import Final
 
-Units: TypeAlias = tuple[tuple[str, float], ...]
+type Units = tuple[tuple[str, float], ...]
 """Units with their sizes, the largest one first."""
 
 DURATIONS: Final[Units] = (("d", 86400.0), ("h", 3600.0), ("min", 60.0), ("s", 1.0), ("ms", 1e-3), ("µs", 1e-6))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable
-from typing import TypeVar, Unpack
+from typing import Unpack
 
 from msgspec import UNSET, UnsetType
 
@@ -34,8 +34,6 @@ from casty_trio._workflows.handles.bulk_actions import ALLOWED_STATUSES, BulkAct
 from casty_trio._workflows.queue_options import check_limit
 from casty_trio._workflows.records import Order
 from casty_trio.errors import AskError, SettingsError
-
-T = TypeVar("T")
 
 LAST_NUMBER = 2**63 - 1
 
@@ -377,7 +375,7 @@ class Inspector:
         check_text("node", node)
         await self._send(requests.Down(node))
 
-    async def _ask(self, request: Request, result: type[T]) -> T:
+    async def _ask[T](self, request: Request, result: type[T]) -> T:
         return requests.unpack(await self._send(request), result)
 
 

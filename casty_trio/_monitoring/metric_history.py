@@ -114,7 +114,7 @@ def join_samples(nodes: Mapping[str, Sequence[Sample]], now: float, silent: tupl
     times = [(now // STEP - age) * STEP for age in reversed(range(len(steps)))]
 
     def series(works: Iterable[list[Work]]) -> tuple[Point, ...]:
-        return tuple(map(_point, times, works))
+        return tuple(map(_point, times, works, strict=False))
 
     names = sorted({name for step in steps for sample in step for name in sample.types})
     return History(

@@ -7,7 +7,7 @@ part of the reply, and joins the parts.
 from __future__ import annotations
 
 import zlib
-from typing import Annotated, Final, Literal, TypeAlias, TypeVar
+from typing import Annotated, Final, Literal
 
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
@@ -19,8 +19,6 @@ from casty_trio._workflows.handles.bulk_actions import BulkAction, WorkflowActio
 from casty_trio._workflows.records import Order
 from casty_trio.errors import ReplyDecodeError
 
-T = TypeVar("T")
-
 PATH: Final = "/$inspection"
 
 MAX_ROWS: Final = 100
@@ -31,11 +29,11 @@ INSPECTION_TIMEOUT: Final = 3.0
 
 ACTION_TIMEOUT: Final = 10.0
 
-Limit: TypeAlias = Annotated[int, Meta(ge=1, le=MAX_ROWS)]
-Position: TypeAlias = Annotated[int, Meta(ge=0, le=2**63 - 1)]
-RandomKey: TypeAlias = Annotated[str, Meta(max_length=64)]
+Limit = Annotated[int, Meta(ge=1, le=MAX_ROWS)]
+Position = Annotated[int, Meta(ge=0, le=2**63 - 1)]
+RandomKey = Annotated[str, Meta(max_length=64)]
 
-FormState: TypeAlias = Literal["new", "started", "done", "in doubt"]
+FormState = Literal["new", "started", "done", "in doubt"]
 """The progress of the action of a form. A form that was refused has changed nothing, and is ``new`` again."""
 
 
@@ -208,7 +206,7 @@ class Down(_Request, frozen=True):
     node: str
 
 
-Query: TypeAlias = (
+Query = (
     GetCluster
     | GetWorkers
     | GetHistory
@@ -227,10 +225,10 @@ Query: TypeAlias = (
     | CheckSession
     | RecordForm
 )
-SingleAction: TypeAlias = ControlWorkflow | DeleteQueue | Resolve | Drain | Down
-JobAction: TypeAlias = ControlQueue | ControlSchedule | TriggerSchedule
-Action: TypeAlias = SingleAction | ControlPage | JobAction
-Request: TypeAlias = Query | Action
+SingleAction = ControlWorkflow | DeleteQueue | Resolve | Drain | Down
+JobAction = ControlQueue | ControlSchedule | TriggerSchedule
+Action = SingleAction | ControlPage | JobAction
+Request = Query | Action
 
 
 @message("casty_trio.Inspect")
@@ -256,7 +254,7 @@ def pack(reply: object) -> bytes:
     return zlib.compress(msgspec.msgpack.encode(reply), 1)
 
 
-def unpack(reply: bytes, cls: type[T]) -> T:
+def unpack[T](reply: bytes, cls: type[T]) -> T:
     """Decode a reply.
 
     Raises:

@@ -10,7 +10,7 @@ import math
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import anyio
 from msgspec.structs import replace
@@ -41,8 +41,6 @@ from casty_trio._monitoring.workflows.stored_workflows import StoredWorkflows
 from casty_trio._stores import system_records
 from casty_trio._stores.state_store import StateStore, is_storable
 from casty_trio.errors import RequestRefusedError, StoreUnavailableError
-
-T = TypeVar("T")
 
 READ_TIMEOUT: Final = 0.7
 CHANGE_TIMEOUT: Final = 5.0
@@ -203,7 +201,7 @@ class StoreView:
         """Set the state of a form, and return the previous one. A failure raises `StoreUnavailableError`."""
         return await self._within(RECORD_TIMEOUT, partial(self._records.write_form, key, state))
 
-    async def _within(self, timeout: float, call: Callable[[], Awaitable[T]]) -> T:
+    async def _within[T](self, timeout: float, call: Callable[[], Awaitable[T]]) -> T:
         """Return the result of a call to the store. Raises a `StoreUnavailableError` if it fails or exceeds the timeout."""
         results: list[T] = []
         failures: list[Exception] = []

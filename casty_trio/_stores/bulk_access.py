@@ -10,7 +10,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator, Sequence
 from contextlib import closing, contextmanager
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, ClassVar, Final, cast
 
 from casty_trio._stores.layout import Layout
 from casty_trio._stores.postgres.state_sql import MIGRATIONS
@@ -24,7 +24,7 @@ from casty_trio.errors import SettingsError
 if TYPE_CHECKING:
     from casty_trio._stores.postgres.connection import PostgresConnection
 
-Row: TypeAlias = tuple[Any, ...]
+type Row = tuple[Any, ...]
 
 LATEST_TIME: Final = 2e11
 """The latest time that PostgreSQL gets, in the year 8307. A timer in SQLite may be due later than `datetime` allows."""

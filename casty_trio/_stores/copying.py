@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
 from dataclasses import dataclass
-from typing import Final, TypeAlias
+from typing import Final
 
 from casty_trio._stores.bulk_access import BulkAccess, Row, open_bulk_access
 from casty_trio._stores.layout import check_layout, refuse_newer_layout
@@ -23,7 +23,7 @@ from casty_trio._stores.state_store import StateStore
 from casty_trio._stores.system_records import SERVED_TYPES
 from casty_trio.errors import SettingsError
 
-Progress: TypeAlias = Callable[[str, int, int], None]
+type Progress = Callable[[str, int, int], None]
 """Gets the name of a table, the number of its rows that are copied, and the number of all its rows."""
 
 NOT_COPIED: Final = frozenset({"casty_store", "casty_cluster", "casty_member", "casty_worker", "casty_deletion"})

@@ -11,13 +11,11 @@ from __future__ import annotations
 import time  # noqa: TID251 - a migration blocks its thread, and watches other processes
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Final, Generic, NamedTuple, TypeAlias, TypeVar, cast
+from typing import Final, NamedTuple, cast
 
 from casty_trio._base.errors import StoreLayoutError
 from casty_trio._base.logs import library_logger
 from casty_trio._cluster.membership.member_table_rules import INTERVAL, STILL_AFTER
-
-Sql = TypeVar("Sql")
 
 _log = library_logger("store")
 
@@ -34,7 +32,7 @@ IN_USE: Final = (
 
 
 @dataclass(frozen=True)
-class Compatible(Generic[Sql]):
+class Compatible[Sql]:
     """A migration after which the code of the previous layout still works.
 
     It may add columns and replace the bodies of functions. ``docs/develop/layers/stores.md`` has the conditions.
@@ -43,7 +41,7 @@ class Compatible(Generic[Sql]):
     sql: Sql
 
 
-Migrations: TypeAlias = Sequence[Sql | Compatible[Sql]]
+type Migrations[Sql] = Sequence[Sql | Compatible[Sql]]
 
 
 class Layout(NamedTuple):
@@ -59,7 +57,7 @@ class Layout(NamedTuple):
 
 
 @dataclass(frozen=True)
-class MissingMigration(Generic[Sql]):
+class MissingMigration[Sql]:
     """A migration that a store lacks.
 
     Attributes:
@@ -78,7 +76,7 @@ class MissingMigration(Generic[Sql]):
         return f"UPDATE casty_store SET layout = {self.layout.number}, oldest_layout = {self.layout.oldest}"
 
 
-def missing_migrations(found: Layout, migrations: Migrations[Sql]) -> list[MissingMigration[Sql]]:
+def missing_migrations[Sql](found: Layout, migrations: Migrations[Sql]) -> list[MissingMigration[Sql]]:
     """Return the migrations that tables with the layout ``found`` lack; none if they are newer, but compatible.
 
     Raises:
@@ -118,7 +116,7 @@ def refuse_newer_layout(found: Layout, latest: int) -> None:
         )
 
 
-def check_layout(found: Layout, migrations: Migrations[Sql]) -> None:
+def check_layout[Sql](found: Layout, migrations: Migrations[Sql]) -> None:
     """Raise a `StoreLayoutError` unless this release can use tables with the layout ``found`` as they are."""
     if found.number == 0:
         raise StoreLayoutError(
@@ -134,7 +132,7 @@ def check_layout(found: Layout, migrations: Migrations[Sql]) -> None:
         )
 
 
-def check_nodes_stopped(missing: Sequence[MissingMigration[Sql]], read_heartbeats: Callable[[], str]) -> str:
+def check_nodes_stopped[Sql](missing: Sequence[MissingMigration[Sql]], read_heartbeats: Callable[[], str]) -> str:
     """Raise a `StoreLayoutError` if a migration needs a stop, and a node still writes heartbeats.
 
     Killed nodes leave their rows behind. Then this blocks for as long as a node would take to consider them dead.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from os import PathLike
-from typing import Final, TypeVar
+from typing import Final
 
 import anyio
 
@@ -16,8 +16,6 @@ from casty_trio._stores.state_store import StateStore
 from casty_trio._stores.store_urls import parse_store
 from casty_trio._stores.system_name import wrong_store_error
 from casty_trio.errors import CastyError, SettingsError
-
-T = TypeVar("T")
 
 CLOSE_TIMEOUT: Final = 2.0
 
@@ -144,7 +142,7 @@ class StoreDirectory:
                 return None if self._is_standby else has_arrived()
         return None
 
-    async def call(self, function: Callable[[StateStore], Awaitable[T]]) -> T:
+    async def call[T](self, function: Callable[[StateStore], Awaitable[T]]) -> T:
         """Call a function with the store, which is open for writing. The connection stays open unless the call fails.
 
         The errors are those of the database and of `existing_table`.

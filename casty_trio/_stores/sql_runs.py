@@ -524,7 +524,7 @@ def _entries(encoded: bytes) -> list[bytes]:
     """Decode a row of a journal. A damaged one has no entries."""
     try:
         return msgspec.msgpack.decode(encoded, type=list[bytes])
-    except (msgspec.DecodeError, TypeError):  # a column of SQLite can hold any type
+    except msgspec.DecodeError, TypeError:  # a column of SQLite can hold any type
         return []
 
 

@@ -13,11 +13,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from hashlib import blake2b
-from typing import Any, Final, LiteralString, Protocol, TypeAlias
+from typing import Any, Final, LiteralString, Protocol
 
 import msgspec
 
-IndexValues: TypeAlias = tuple[tuple[str, bytes], ...]
+IndexValues = tuple[tuple[str, bytes], ...]
 """Names of fields, each with its value. A name contains no white space. A value has at most 16 bytes."""
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Final
 
 import anyio
 import msgspec
@@ -12,8 +12,6 @@ from casty_trio._stores.records import StateClaim, StateCommit, StoredState
 from casty_trio._stores.state_store import StateStore
 from casty_trio._wire.serialization.stored.state_codec import decode_row, encode
 from casty_trio.errors import StaleOwnerError
-
-T = TypeVar("T")
 
 PROJECTIONS: Final = "named projection"
 """The `StateClaim.kind` of the rows with the progress of projections. The name of a sharded type cannot contain a space."""
@@ -49,7 +47,7 @@ class Progress(msgspec.Struct, frozen=True):
     tag: str | None = None
 
 
-def decode_record(row: StoredState | None, cls: type[T]) -> T | None:
+def decode_record[T](row: StoredState | None, cls: type[T]) -> T | None:
     """Decode the state in a row as a ``cls``; None if the row or its state is missing."""
     return None if row is None or row.state is None else msgspec.msgpack.decode(decode_row(row.state)[2], type=cls)
 
@@ -59,7 +57,7 @@ def record_commit(claim: StateClaim, row: StoredState, value: object) -> StateCo
     return StateCommit(claim, row.revision + 1, claim.number, encode((claim.kind, 1, value)), row.revision + 1)
 
 
-async def update_record(store: StateStore, claim: StateClaim, cls: type[T], update: Callable[[T | None], T]) -> None:
+async def update_record[T](store: StateStore, claim: StateClaim, cls: type[T], update: Callable[[T | None], T]) -> None:
     """Claim a row, and replace its value by the result of a function.
 
     Raises:

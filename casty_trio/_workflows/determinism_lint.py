@@ -28,7 +28,7 @@ REPLACEMENTS: Final[dict[object, tuple[str, str]]] = {
         (date, ["today"], "self.ctx.now().date()"),
         (time, ["time", "time_ns"], "self.ctx.now().timestamp()"),
         (uuid, ["uuid1", "uuid4", "uuid6", "uuid7"], "self.ctx.uuid()"),
-        (random, random.__all__, "self.ctx.random(), or random.Random(self.ctx.random())"),
+        (random, vars(random)["__all__"], "self.ctx.random(), or random.Random(self.ctx.random())"),
         (secrets, ["token_bytes", "token_hex", "token_urlsafe", "randbelow"], "a step"),
     )
     for name in names
@@ -68,7 +68,7 @@ def _calls_in(code: CodeType) -> list[tuple[str, int]]:
         lines = inspect.getblock(linecache.getlines(code.co_filename)[first_line - 1 :]) or ["\n"]
         # `dedent` would fail on a method that contains a string with unindented lines.
         tree = ast.parse("".join(["if True:\n" if lines[0][0].isspace() else "\n", *lines]))
-    except (TokenError, SyntaxError):  # the file has changed since its import
+    except TokenError, SyntaxError:  # the file has changed since its import
         return []
     definitions = (each.body for each in ast.walk(tree) if isinstance(each, ast.FunctionDef | ast.AsyncFunctionDef))
     nodes = list[ast.AST](next(definitions, ()))

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Final, TypeAlias
+from typing import Final
 from weakref import WeakKeyDictionary
 
 import anyio
@@ -23,7 +23,7 @@ from casty_trio._wire.transport.frames import FrameKind
 from casty_trio._wire.transport.link import Link
 from casty_trio.errors import MessageTooLargeError
 
-RunKey: TypeAlias = tuple[str, str]
+RunKey = tuple[str, str]
 """The type and the id of a workflow."""
 
 MAX_CLIENT_ENTRIES: Final = 500

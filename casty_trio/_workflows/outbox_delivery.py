@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager, suppress
 from functools import partial
-from typing import Final, TypeAlias
+from typing import Final
 
 import anyio
 from msgspec.structs import replace
@@ -34,9 +34,9 @@ POLL_INTERVAL: Final = 1.0
 MAX_COMMANDS: Final = 500
 """The maximum number of commands in one transaction."""
 
-AfterCommands: TypeAlias = Callable[[list[RunCommand], list[CommandResult]], None]
+type AfterCommands = Callable[[list[RunCommand], list[CommandResult]], None]
 
-OutboxPage: TypeAlias = list[tuple[int, bytes]]
+type OutboxPage = list[tuple[int, bytes]]
 """The positions and the contents of the first commands in the outbox."""
 
 

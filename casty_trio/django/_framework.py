@@ -1,7 +1,4 @@
-"""The parts of Django that this package uses. They are typed as ``Any``, because Django has no annotations.
-
-Before Django 6, the tasks come from the backport ``django-tasks``.
-"""
+"""The parts of Django that this package uses. They are typed as ``Any``, because Django has no annotations."""
 
 import sys
 from importlib import import_module
@@ -10,7 +7,6 @@ from typing import TYPE_CHECKING, Any
 from casty_trio._base.validation import import_extra
 
 django: Any = import_extra("django", "django")[0]
-_TASKS = "django.tasks" if django.VERSION >= (6,) else "django_tasks"
 
 apps: Any = import_module("django.apps")
 asgiref: Any = import_module("asgiref.sync")
@@ -24,13 +20,12 @@ model_signals: Any = import_module("django.db.models.signals")
 module_loading: Any = import_module("django.utils.module_loading")
 transaction: Any = import_module("django.db.transaction")
 
-tasks: Any = import_module(_TASKS)
-task_base: Any = import_module(f"{_TASKS}.base")
-task_errors: Any = import_module(f"{_TASKS}.exceptions")
-_task_signals: Any = import_module(f"{_TASKS}.signals")
-import_module(f"{_TASKS}.checks")  # so that the backport need not be an installed app
+tasks: Any = import_module("django.tasks")
+task_base: Any = import_module("django.tasks.base")
+task_errors: Any = import_module("django.tasks.exceptions")
+_task_signals: Any = import_module("django.tasks.signals")
 
-InvalidTask: Any = getattr(task_errors, "InvalidTask", None) or task_errors.InvalidTaskError  # up to django-tasks 0.12
+InvalidTask: Any = task_errors.InvalidTask
 normalize_json: Any = task_base.normalize_json
 
 if TYPE_CHECKING:  # a public class needs a known base
@@ -52,11 +47,11 @@ else:
     AppConfig = apps.AppConfig
     BaseCommand = management.BaseCommand
     FlushCommand = import_module("django.core.management.commands.flush").Command
-    BaseTaskBackend = import_module(f"{_TASKS}.backends.base").BaseTaskBackend
+    BaseTaskBackend = import_module("django.tasks.backends.base").BaseTaskBackend
 
 
 def task_signals(name: str) -> list[Any]:
-    """Return the signals with a name. On Django 6, an app may still connect its receivers to those of the backport."""
+    """Return the signals with a name. An app may connect its receivers to those of the backport ``django-tasks``."""
     own = getattr(_task_signals, name)
     backported = getattr(sys.modules.get("django_tasks.signals"), name, own)
     return [own] if backported is own else [own, backported]

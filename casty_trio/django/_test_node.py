@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from contextvars import Context
 from datetime import timedelta
 from importlib import import_module
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 from unittest.mock import patch
 
 from anyio.lowlevel import current_token
@@ -31,8 +31,6 @@ from casty_trio.errors import UsageError
 from casty_trio.sql._outbox_table import TAKE, taken_messages
 from casty_trio.testing._failures import UnexpectedFailureError
 from casty_trio.testing._system import OfflineEnv, TestSystem
-
-T = TypeVar("T")
 
 FAILURES: Final = """
 SELECT kind, id, reason, state FROM casty_run
@@ -158,7 +156,7 @@ class _TestNode(TestSystem):
 
 
 class _TestThreadEnv(OfflineEnv):
-    async def run_sync(self, function: Callable[[], T]) -> T:
+    async def run_sync[T](self, function: Callable[[], T]) -> T:
         def call() -> T:
             with ExitStack() as stack:
                 for connection in db.connections.all(initialized_only=True):

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
-from typing import Any, TypeAlias
+from typing import Any
 
 from pydantic_ai import ModelMessage, ModelRequest, RunContext, SystemPromptPart
 
-LoadHistory: TypeAlias = Callable[[RunContext[Any]], Awaitable[Sequence[ModelMessage]]]
+LoadHistory = Callable[[RunContext[Any]], Awaitable[Sequence[ModelMessage]]]
 
 
 def after_history(history: Sequence[ModelMessage], messages: list[ModelMessage]) -> list[ModelMessage]:

@@ -16,13 +16,12 @@ import sys
 from abc import ABC, abstractmethod
 from collections.abc import Coroutine, Mapping
 from contextlib import closing
-from typing import Any, Final, Literal, TypeAlias, TypeVar
+from typing import Any, Final, Literal
 
 from casty_trio.errors import SettingsError
 
-T = TypeVar("T")
-Dialect: TypeAlias = Literal["postgresql", "sqlite"]
-Row: TypeAlias = tuple[Any, ...]
+type Dialect = Literal["postgresql", "sqlite"]
+Row = tuple[Any, ...]
 
 PARAMETER: Final = re.compile(r"(?<![:\w]):(\w+)")
 
@@ -93,7 +92,7 @@ def async_driver(session: object) -> Driver:
     return driver
 
 
-def run_to_end(operation: Coroutine[Any, Any, T]) -> T:
+def run_to_end[T](operation: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine that awaits only the methods of a driver from `sync_driver`."""
     with closing(operation):
         try:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Coroutine
 from datetime import timedelta
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from casty_trio._base.errors import StoreLayoutError
 from casty_trio._base.postgres_schema import CREATE_SCHEMA
@@ -17,8 +17,6 @@ from casty_trio._base.validation import refuse
 from casty_trio._stores.state_store import MAX_KEY_BYTES, is_storable
 from casty_trio.errors import UsageError
 from casty_trio.sql._drivers import Driver, async_driver, run_to_end, sync_driver
-
-T = TypeVar("T")
 
 # Not the schema of the store: the role of the session may have no rights there. And while an open transaction creates that
 # schema, an outbox in the same transaction could not create its table.
@@ -131,7 +129,7 @@ async def _prune(driver: Driver, older_than: timedelta) -> int:
     return await _with_table(driver, PRUNE[driver.dialect], partial(driver.execute, seconds=older_than.total_seconds()))
 
 
-async def _with_table(driver: Driver, statement: str, run: Callable[[str], Awaitable[T]]) -> T:
+async def _with_table[T](driver: Driver, statement: str, run: Callable[[str], Awaitable[T]]) -> T:
     """Pass ``run`` a statement whose ``{table}`` is filled in, and return its result. A missing table is created."""
     table = TABLE[driver.dialect]
     statement = statement.format(table=table)

@@ -12,7 +12,7 @@ import inspect
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from itertools import islice
 from os import PathLike
-from typing import Any, Final, Generic, NoReturn, ParamSpec, TypeVar, Unpack, overload
+from typing import Any, Final, Generic, NoReturn, ParamSpec, Unpack, overload
 
 import cattrs
 
@@ -50,10 +50,7 @@ from casty_trio.errors import SettingsError, UsageError
 from casty_trio.sql._drivers import Driver, async_driver, run_to_end, sync_driver
 from casty_trio.sql._outbox_table import OutboxTable, PostgresOutbox, ProcessLock, RunBlocking, SqliteOutbox
 
-A = TypeVar("A")
-E = TypeVar("E", bound=EntityShape)
 P = ParamSpec("P")
-R = TypeVar("R")
 
 NO_TRANSACTION: Final = (
     "the outbox needs an open transaction, so that the work starts together with your changes: call it inside "
@@ -123,7 +120,7 @@ class Outbox:
         self, session: object, cls: WorkflowOrJob[None, Any], id: str, /, **options: Unpack[StartKeywords]
     ) -> Coroutine[Any, Any, None]: ...
     @overload
-    def start(
+    def start[A](
         self, session: object, cls: WorkflowOrJob[A, Any], id: str, argument: A, /, **options: Unpack[StartKeywords]
     ) -> Coroutine[Any, Any, None]: ...
     def start(
@@ -156,7 +153,7 @@ class Outbox:
         self, session: object, cls: WorkflowOrJob[None, Any], id: str, /, **options: Unpack[StartKeywords]
     ) -> None: ...
     @overload
-    def start_sync(
+    def start_sync[A](
         self, session: object, cls: WorkflowOrJob[A, Any], id: str, argument: A, /, **options: Unpack[StartKeywords]
     ) -> None: ...
     def start_sync(
@@ -172,7 +169,7 @@ class Outbox:
         start: Callable[..., Awaitable[bool]] = self.workflow(cls, id).start
         self.tell_sync(session, start, argument, **options)
 
-    def start_many(
+    def start_many[A](
         self,
         session: object,
         cls: WorkflowOrJob[A, Any],
@@ -189,7 +186,7 @@ class Outbox:
         """
         return self._insert(async_driver(session), self._encode_starts(cls, items, options), self._env.run_sync)
 
-    def start_many_sync(
+    def start_many_sync[A](
         self,
         session: object,
         cls: WorkflowOrJob[A, Any],
@@ -215,7 +212,7 @@ class Outbox:
         """The form of `send` for a synchronous session."""
         self.tell_sync(session, self.workflow(cls, id).send, message)
 
-    def tell(
+    def tell[**P](
         self, session: object, method: Callable[P, Awaitable[object]], /, *args: P.args, **kwargs: P.kwargs
     ) -> Coroutine[Any, Any, None]:
         """Call a method if the transaction commits, as ``ctx.tell`` does. Await it. It raises the errors of `start`.
@@ -232,13 +229,13 @@ class Outbox:
         message = self._encode(method, args, kwargs)
         return self._insert(driver, [message], self._env.run_sync)
 
-    def tell_sync(
+    def tell_sync[**P](
         self, session: object, method: Callable[P, Awaitable[object]], /, *args: P.args, **kwargs: P.kwargs
     ) -> None:
         """The form of `tell` for a synchronous session."""
         run_to_end(self._insert(sync_driver(session), [self._encode(method, args, kwargs)], _call_directly))
 
-    def job(
+    def job[**P](
         self,
         job: JobShape[P, JobArguments, Any],
         /,
@@ -257,7 +254,7 @@ class Outbox:
         check_job(job)
         return OutboxJobStarter(self, self._env, job, id, options)
 
-    def entity(self, cls: type[E], id: str, /) -> E:
+    def entity[E: EntityShape](self, cls: type[E], id: str, /) -> E:
         """Return a proxy whose methods can be passed to `tell`, but cannot be awaited.
 
         Raises:
@@ -267,7 +264,7 @@ class Outbox:
             proxy: E = new_proxy(self._gateway, cls, id, None, None)
         return proxy
 
-    def workflow(self, cls: WorkflowOrJob[A, R], id: str, /) -> WorkflowHandle[A, R]:
+    def workflow[A, R](self, cls: WorkflowOrJob[A, R], id: str, /) -> WorkflowHandle[A, R]:
         """Like `entity`, for ``start``, ``send``, ``cancel``, ``resume`` and ``retry`` of a workflow.
 
         Examples:
@@ -357,7 +354,7 @@ def _certain_id(job_id: str, options: StartKeywords) -> str | None:
     return job_id if options.get("unique") is None else None
 
 
-async def _then(insertion: Awaitable[object], result: R) -> R:
+async def _then[R](insertion: Awaitable[object], result: R) -> R:
     await insertion
     return result
 

@@ -7,7 +7,7 @@ import random
 from collections.abc import Awaitable, Callable
 from datetime import datetime, timedelta
 from itertools import count
-from typing import Any, Final, ParamSpec, TypeAlias, TypeVar, cast
+from typing import Any, Final, cast
 
 import anyio
 from anyio.abc import TaskGroup
@@ -39,9 +39,6 @@ from casty_trio.errors import SystemClosedError, UsageError, WaitTimeoutError
 from casty_trio.testing._crashing_node import CrashingNode, CrashingStore, RunRecord
 from casty_trio.testing._system import EndCheck, TestSystem
 
-P = ParamSpec("P")
-T = TypeVar("T")
-
 Serve = Callable[[CrashingNode], None]
 
 MAX_TIMERS: Final = 1_000
@@ -68,12 +65,12 @@ class CrashingSystem(WorkflowAccess):
     def _entities(self) -> EntityGateway:
         return self._gateway
 
-    def serve(self, cls: Servable[P], /, *args: P.args, **kwargs: P.kwargs) -> None:
+    def serve[**P](self, cls: Servable[P], /, *args: P.args, **kwargs: P.kwargs) -> None:
         """See `ClusteredActorSystem.serve`. The node after the crash gets the same arguments, so fakes keep their data."""
         self._process.node.serve(cls, *args, **kwargs)
         self._process.served[_type_name(cls)] = lambda node: node.serve(cls, *args, **kwargs)
 
-    def serve_after_crash(self, cls: Servable[P], /, *args: P.args, **kwargs: P.kwargs) -> None:
+    def serve_after_crash[**P](self, cls: Servable[P], /, *args: P.args, **kwargs: P.kwargs) -> None:
         """Let the node after the crash serve a new version of a class, as after a deploy. Call it after `serve`.
 
         Raises:
@@ -131,7 +128,7 @@ class CrashingSystem(WorkflowAccess):
         self._process.checks.append(check)
 
 
-ScenarioSystem: TypeAlias = CrashingSystem | TestSystem
+type ScenarioSystem = CrashingSystem | TestSystem
 """The annotation for the parameter of a scenario that runs both in `check_workflow` and on a `TestSystem`."""
 
 
@@ -184,7 +181,7 @@ class Process:
         await self.node.run(has_started.set, end_calls)
         has_ended.set()
 
-    async def call(self, work: Callable[[CrashingNode], Awaitable[T]]) -> T:
+    async def call[T](self, work: Callable[[CrashingNode], Awaitable[T]]) -> T:
         """Return the result of ``work(node)``. If the node crashes during the call, start a new node and repeat the call."""
         while True:
             await self.start()

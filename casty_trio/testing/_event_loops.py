@@ -15,7 +15,7 @@ import selectors
 from collections.abc import Callable
 from contextvars import Context, copy_context
 from functools import partial
-from typing import Any, TypeVarTuple
+from typing import Any
 
 import anyio
 import trio
@@ -24,7 +24,6 @@ from trio.testing import MockClock
 from casty_trio.errors import UsageError
 from casty_trio.testing._virtual_clock import VirtualClock
 
-Args = TypeVarTuple("Args")
 Ready = list[tuple[selectors.SelectorKey, int]]
 
 MAX_SLEEP = 86_400.0
@@ -120,7 +119,7 @@ class ClockedLoop(asyncio.SelectorEventLoop):
     def time(self) -> float:
         return self.mock_clock.current_time()
 
-    def call_at(
+    def call_at[*Args](
         self, when: float, callback: Callable[[*Args], object], *args: *Args, context: Context | None = None
     ) -> asyncio.TimerHandle:
         timer = ClockedTimer(when, partial(callback, *args), self, copy_context() if context is None else context)

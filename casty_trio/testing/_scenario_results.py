@@ -11,9 +11,9 @@ import reprlib
 from collections import Counter, deque
 from collections.abc import Collection, Mapping, Sequence, Set
 from types import MemberDescriptorType
-from typing import Final, TypeAlias, cast
+from typing import Final, cast
 
-Observation: TypeAlias = dict[str, Counter[str]]
+type Observation = dict[str, Counter[str]]
 """A snapshot of a scenario's result. Maps the name of each element of the result to the counts of its items."""
 
 MAX_TEXT_LENGTH: Final = 400

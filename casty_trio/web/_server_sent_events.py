@@ -254,7 +254,7 @@ async def _workflow_messages(workflow: WorkflowHandle[Any, Any], path: str) -> A
             if await _wait_for_resume(workflow):
                 yield ServerSentEvent("{}", event="resumed")
         yield end
-    except (SystemClosedError, ClosedDuringAskError):
+    except SystemClosedError, ClosedDuringAskError:
         return
     except CastyError as error:
         log.warning("the stream of %s ends: %s", path, describe_error(error))

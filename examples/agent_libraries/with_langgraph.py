@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
 from tempfile import TemporaryDirectory
-from typing import Annotated, Any, TypedDict, TypeVar
+from typing import Annotated, Any, TypedDict
 
 from langchain_core.language_models import BaseChatModel, FakeMessagesListChatModel
 from langchain_core.messages import AIMessage, ToolCall, ToolMessage, convert_to_messages
@@ -25,7 +25,6 @@ from casty_trio import ClusteredActorSystem, NonRetryableError, RetryAfter, Work
 
 # --- The glue ---
 
-T = TypeVar("T")
 SERIALIZER = JsonPlusSerializer()
 
 
@@ -69,7 +68,7 @@ def add_durable_messages(old: Any, new: Any) -> Any:
     return add_messages(old, messages)
 
 
-async def in_own_task(work: Awaitable[T]) -> T:
+async def in_own_task[T](work: Awaitable[T]) -> T:
     """The library expects a single cancellation, after which it waits for its tasks."""
     task = asyncio.ensure_future(work)
     async with current_workflow().saga() as saga:

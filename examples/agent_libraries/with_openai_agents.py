@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial, wraps
 from tempfile import TemporaryDirectory
-from typing import Any, TypeVar
+from typing import Any
 
 from agents import Agent, FunctionTool, Model, ModelBehaviorError, ModelResponse, RunConfig, Runner, Usage, function_tool
 from agents.testing import ScriptedModel, assistant_message, function_call
@@ -25,7 +25,6 @@ from casty_trio import ApplicationError, ClusteredActorSystem, NonRetryableError
 
 # --- The glue ---
 
-T = TypeVar("T")
 USAGE = TypeAdapter(Usage)
 
 
@@ -84,7 +83,7 @@ def durable_tool(function: Callable[..., Any], **options: Any) -> FunctionTool:
     return function_tool(call, failure_error_function=tell_model, **options)
 
 
-async def in_own_task(work: Awaitable[T]) -> T:
+async def in_own_task[T](work: Awaitable[T]) -> T:
     """The library expects a single cancellation, after which it waits for its tasks."""
     task = asyncio.ensure_future(work)
     async with current_workflow().saga() as saga:

@@ -4,8 +4,6 @@ import contextlib
 import functools
 import math
 from collections import Counter
-from collections.abc import Generator
-from contextlib import contextmanager
 from typing import Any
 
 import anyio
@@ -258,7 +256,7 @@ def test_children_stop_before_their_parents(
         system = ActorSystem()
         record_starts_and_stops(system, events)
         before = running_tasks()
-        with suppress_group(KeyError), anyio.CancelScope() as scope:
+        with contextlib.suppress(KeyError), anyio.CancelScope() as scope:
             async with anyio.create_task_group() as tasks, system:
                 refs.append(system.spawn(tree_of_actors(tree, refs), "top"))
                 if wait_for_start:
@@ -274,15 +272,6 @@ def test_children_stop_before_their_parents(
 
     run(main, loop_name)
     check_order(events)
-
-
-@contextmanager
-def suppress_group(error: type[Exception]) -> Generator[None, None, None]:
-    """Suppress an exception also in groups, like `contextlib.suppress` since Python 3.12."""
-    try:
-        yield
-    except* error:
-        pass
 
 
 # --- Statistics -------------------------------------------------------------------------------------------------------

@@ -266,7 +266,7 @@ async def test_failure_in_setup_stops_the_actor(kind: str) -> None:
         assert total == 0
 
 
-async def async_generator(ctx: Ctx, message: Any) -> AsyncGenerator[int, None]:
+async def async_generator(ctx: Ctx, message: Any) -> AsyncGenerator[int]:
     yield 1
 
 

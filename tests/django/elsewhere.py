@@ -3,14 +3,9 @@
 # mypy: disable-error-code="untyped-decorator"
 # Django has no annotations.
 
-import django
+from django.tasks import task
 
 from casty_trio import job
-
-if django.VERSION >= (6,):
-    from django.tasks import task
-else:
-    from django_tasks import task
 
 
 @task()

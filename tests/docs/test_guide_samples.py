@@ -34,7 +34,7 @@ class Backend:
         await anyio.sleep(1)
         return prompt.upper()
 
-    async def tokens(self, prompt: str) -> AsyncGenerator[str, None]:
+    async def tokens(self, prompt: str) -> AsyncGenerator[str]:
         for word in prompt.split():
             await anyio.sleep(1)
             yield word

@@ -24,7 +24,7 @@ async def echo(stream: ByteStream) -> None:
             async for data in stream:
                 await stream.send(data)
             await stream.send_eof()
-        except (anyio.BrokenResourceError, anyio.ClosedResourceError):
+        except anyio.BrokenResourceError, anyio.ClosedResourceError:
             pass
 
 

@@ -99,7 +99,7 @@ async def leave_garbage() -> None:
         await trio.sleep(0.001)
 
 
-async def endless() -> AsyncGenerator[int, None]:
+async def endless() -> AsyncGenerator[int]:
     try:
         yield 1
     finally:

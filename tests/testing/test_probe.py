@@ -5,12 +5,11 @@ from __future__ import annotations
 import math
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Annotated, Any, Literal, NewType
+from typing import Annotated, Any, Literal, NewType, TypeAliasType
 
 import anyio
 import pytest
 from trio.testing import MockClock
-from typing_extensions import TypeAliasType
 
 from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors
 from casty_trio.errors import SettingsError, UsageError

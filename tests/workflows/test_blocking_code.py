@@ -30,7 +30,7 @@ class Blocking(Workflow[str, None]):
             pass
 
 
-@pytest.mark.parametrize("what", ["a socket", "a subprocess", *["a thread"] * (sys.version_info >= (3, 12))])
+@pytest.mark.parametrize("what", ["a socket", "a subprocess", "a thread"])
 async def test_blocking_io_pauses_the_workflow_although_run_catches_the_error(
     what: str, actor_failures: ActorFailures
 ) -> None:

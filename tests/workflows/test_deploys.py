@@ -56,7 +56,7 @@ async def test_bug_pauses_the_workflow_without_compensation(office: Office, capl
         await job.act("a")
         try:
             await fail(job)
-        except (WorkflowCancelled, StepFailedError):
+        except WorkflowCancelled, StepFailedError:
             await job.act("compensate")
 
     await office.start(script)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Final, TypeVar
+from typing import Final
 
 from casty_trio._base.failures import ClosedDuringAskError
 from casty_trio._base.restart_strategies import Backoff
@@ -18,8 +18,6 @@ from casty_trio.errors import (
     SystemClosedError,
     UnknownActorError,
 )
-
-E = TypeVar("E", bound=Exception)
 
 REPEATED_ASKS: Final = Backoff(0.1, 2.0)
 """The delays of `SentEntityAsk.repeat`, `ClientAsks.repeat` and `ProxyMethod.call_with_retries` before the next attempt."""
@@ -65,7 +63,7 @@ def was_not_handled(error: Exception) -> bool:
     return type(error) is AskError or isinstance(error, unhandled) or is_closed
 
 
-def after_repetition(error: E) -> E | OutcomeUnknownError:
+def after_repetition[E: Exception](error: E) -> E | OutcomeUnknownError:
     """Return the error to raise for an ask that was retried, and whose last attempt has failed with ``error``.
 
     An error that means "not handled" becomes an `OutcomeUnknownError`, because an earlier attempt may have been handled.

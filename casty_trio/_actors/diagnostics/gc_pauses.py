@@ -8,7 +8,7 @@ from collections.abc import Callable
 from functools import partial
 from itertools import pairwise
 from operator import itemgetter
-from typing import Final, TypeAlias
+from typing import Final
 
 from casty_trio._base.env import real_time
 
@@ -18,7 +18,7 @@ OLDEST_GENERATION: Final = 2
 MAX_SAMPLES: Final = 4_000
 """Each collection of any generation adds two samples. This number covers the time from a pause to its warning."""
 
-Sample: TypeAlias = tuple[float, int]
+type Sample = tuple[float, int]
 """The `real_time`, and the number of full collections that had ended by then."""
 
 

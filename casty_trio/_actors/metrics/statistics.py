@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Literal, TypeAlias
+from typing import Literal
 
 import msgspec
 
-ActorKind: TypeAlias = Literal["sharded", "singleton", "actor", "workflow"]
+ActorKind = Literal["sharded", "singleton", "actor", "workflow"]
 
 
 class DetectorStatistics(msgspec.Struct, frozen=True):

@@ -7,7 +7,7 @@ sharded types and singletons see to that themselves. The proxy does it for the o
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, TypeAlias
+from typing import Any
 
 from casty_trio._actors.base_runtime import BaseRuntime
 from casty_trio._actors.local_refs import AdapterRef, LocalRef
@@ -16,7 +16,7 @@ from casty_trio._actors.subscriptions.service_ref import ServiceRef
 from casty_trio._base.refs.ref import ActorRef
 from casty_trio._wire.serialization.types.method_calls import MethodCall
 
-CopyCall: TypeAlias = Callable[[MethodCall], MethodCall]
+type CopyCall = Callable[[MethodCall], MethodCall]
 
 
 def copier_for(ref: ActorRef[Any], call_class: type[MethodCall], caller: BaseRuntime) -> CopyCall | None:

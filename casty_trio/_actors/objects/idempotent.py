@@ -7,17 +7,15 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from casty_trio._actors.objects.reentrant import copy_function
 from casty_trio._base.validation import refuse
 from casty_trio._wire.serialization.types.method_signature import IDEMPOTENT, is_async, is_generator, is_idempotent
 from casty_trio.errors import UsageError
 
-F = TypeVar("F", bound=Callable[..., Awaitable[object]])
 
-
-def idempotent(method: F, /) -> F:
+def idempotent[F: Callable[..., Awaitable[object]]](method: F, /) -> F:
     """Mark a method of an `Actor` that may run twice, so that its calls survive the crash of a node (R4).
 
     If a node crashes or goes silent, or the actor stops before it has replied, the caller repeats the call within its

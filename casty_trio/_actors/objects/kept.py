@@ -5,16 +5,15 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeAlias, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar, cast, overload
 
 from casty_trio._base.refs.call import ActorBase
 from casty_trio._base.validation import refuse, to_seconds
 from casty_trio.errors import UsageError
 
 T = TypeVar("T")
-V = TypeVar("V")
 
-Duration: TypeAlias = float | timedelta
+type Duration = float | timedelta
 
 DECLARED: Final = "_casty_kept"
 """The attribute of an `Actor` class that lists its `kept` attribute, so that a start need not search for it."""
@@ -49,9 +48,9 @@ class kept(Generic[T]):  # noqa: N801 - a descriptor, like `property`
     """
 
     @overload
-    def __init__(self: kept[V], cls: type[V], /, *, save_every: Duration = ..., expire_after: Duration = ...) -> None: ...
+    def __init__[V](self: kept[V], cls: type[V], /, *, save_every: Duration = ..., expire_after: Duration = ...) -> None: ...
     @overload
-    def __init__(
+    def __init__[V](
         self: kept[V | None], cls: type[V], /, *, default: None, save_every: Duration = ..., expire_after: Duration = ...
     ) -> None: ...
     def __init__(

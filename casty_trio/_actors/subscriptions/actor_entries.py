@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from casty_trio._actors.local_refs import AdapterRef
 from casty_trio._actors.refs import WatchableRef, owner_of
@@ -12,12 +12,8 @@ from casty_trio._base.refs.ref import ActorRef
 if TYPE_CHECKING:
     from casty_trio._actors.base_runtime import BaseRuntime
 
-K = TypeVar("K")
-T = TypeVar("T")
-V = TypeVar("V")
 
-
-class ActorEntries(Generic[K, T, V]):
+class ActorEntries[K, T, V]:
     """A table of subscriptions or registrations. Each entry belongs to an actor, and is removed when that actor ends.
 
     ``K`` groups the entries, for example by topic. ``T`` identifies an entry in its group, and ``V`` is its data.

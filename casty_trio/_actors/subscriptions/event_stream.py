@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager, suppress
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from casty_trio._actors.refs import subscriber_of
 from casty_trio._actors.subscriptions.actor_entries import ActorEntries
@@ -19,7 +19,6 @@ from casty_trio.errors import CastyError, SystemClosedError
 if TYPE_CHECKING:
     from casty_trio._actors.base_runtime import BaseRuntime
 
-E = TypeVar("E", bound=Event)
 
 Listener = Callable[[Any], None]
 
@@ -65,7 +64,7 @@ class SystemEventStream(EventStream):
         self._drop(subscriber, (event_type,))
 
     @asynccontextmanager
-    async def events(
+    async def events[E: Event](
         self, event_type: type[E] | tuple[type[E], ...], *, capacity: int = 1024
     ) -> AsyncGenerator[AsyncIterator[E | Lagged]]:
         """Iterate over the events of a class and its subclasses, from now on.
@@ -85,7 +84,7 @@ class SystemEventStream(EventStream):
             self._drop(iterator)
             iterator.close()
 
-    def add_listener(self, event_type: type[E], listener: Callable[[E], None]) -> None:
+    def add_listener[E: Event](self, event_type: type[E], listener: Callable[[E], None]) -> None:
         """Call a function with each event of a class, until the end of the stream."""
         self._add((event_type,), listener, listener)
 

@@ -6,7 +6,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Collection
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, Final, Literal, cast
 
 from casty_trio._actors.local_refs import LocalRef
 from casty_trio._actors.refs import AskableRef
@@ -30,11 +30,11 @@ SLOW_REPLY: Final = 0.1
 SLOW_MEMORY: Final = 5.0
 """Seconds after which a slow reply is forgotten, so that its instance gets another chance."""
 
-Instance: TypeAlias = AskableRef[Any]
+type Instance = AskableRef[Any]
 
-MessageKind: TypeAlias = Literal["ask", "stream", "tell"]
+type MessageKind = Literal["ask", "stream", "tell"]
 
-Drawbacks: TypeAlias = tuple[bool, ...]
+type Drawbacks = tuple[bool, ...]
 """For each reason to prefer another instance, whether it applies. The strongest is first, so the smaller tuple is better."""
 
 

@@ -109,6 +109,6 @@ class ServiceBacklog:
 def _send(envelope: ServiceMessage, instance: Instance) -> bool:
     try:
         instance.for_service(envelope.service).deliver(envelope.message, None)
-    except (MailboxFullError, UsageError):  # a message from this process may be one that cannot be encoded
+    except MailboxFullError, UsageError:  # a message from this process may be one that cannot be encoded
         return False
     return True

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 from trio.lowlevel import in_trio_run, in_trio_task
@@ -43,8 +43,6 @@ __all__ = [
     "running_loop",
 ]
 
-F = TypeVar("F", bound=Callable[..., Any])
-
 
 def running_loop() -> EventLoop:
     """The event loop of the calling task.
@@ -73,7 +71,7 @@ def in_own_task(inside: AbstractAsyncContextManager[object], name: str) -> Abstr
     return inside if in_trio_task() else HostTask(inside, name)
 
 
-def delay_ctrl_c(function: F) -> F:
+def delay_ctrl_c[F: Callable[..., Any]](function: F) -> F:
     """Decorate a function that Ctrl-C must not interrupt: Trio raises the `KeyboardInterrupt` when the main task waits.
 
     ``asyncio.run`` does the same for all functions. Use it where a function wakes a task, or starts one and then registers
@@ -82,7 +80,7 @@ def delay_ctrl_c(function: F) -> F:
     return trio.lowlevel.enable_ki_protection(function)
 
 
-def allow_ctrl_c(function: F) -> F:
+def allow_ctrl_c[F: Callable[..., Any]](function: F) -> F:
     """Decorate a function that Ctrl-C may interrupt although its caller has `delay_ctrl_c`."""
     return trio.lowlevel.disable_ki_protection(function)
 

@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 import math
-import sys
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator
 from contextlib import AbstractAsyncContextManager, contextmanager
 from contextvars import Context, copy_context
 from functools import partial
 from types import FrameType, TracebackType
-from typing import Any, Protocol, Self, TypeVarTuple, cast
+from typing import Any, Protocol, Self, cast
 
 import anyio
 from anyio.abc import TaskGroup
@@ -25,8 +23,6 @@ from casty_trio._base.event_loop.interface import (
     WrappedCoroutine,
     module_of,
 )
-
-Ts = TypeVarTuple("Ts")
 
 
 class ParkedFuture(asyncio.Future[None]):
@@ -127,7 +123,7 @@ class NurseryTask(WrappedCoroutine):
     """Wraps the coroutine of a task in an `AsyncioNursery`, to track its parent and context variables as Trio does.
 
     Attributes:
-        context: the context variables with which each step runs. ``Task.get_context`` needs Python 3.12.
+        context: the context variables with which each step runs.
         parent: the task that has opened the nursery.
         depth: the number of nurseries around the task.
         throw_observer: the innermost block of `allow_clean_up` that the task is in.
@@ -246,7 +242,7 @@ class AsyncioNursery(AbstractAsyncContextManager["AsyncioNursery"]):
         finally:
             del error, traceback  # the traceback refers to this frame: leave no cycle
 
-    def start_soon(self, run: Callable[[*Ts], Awaitable[object]], /, *args: *Ts, name: object = None) -> None:
+    def start_soon[*Ts](self, run: Callable[[*Ts], Awaitable[object]], /, *args: *Ts, name: object = None) -> None:
         work = run(*args) if self._depth % RELAY_DEPTH else _relay_cancellation(partial(run, *args))
         coroutine = NurseryTask(cast("Coroutine[Any, Any, object]", work), self._parent, self._depth)
         context = task_context() if asyncio.current_task() is None else None
@@ -267,7 +263,7 @@ class AsyncioLoop(EventLoop):
     def is_running(self) -> bool:
         return self._loop.is_running()
 
-    def call_from_thread(self, function: Callable[[*Ts], object], *args: *Ts) -> None:
+    def call_from_thread[*Ts](self, function: Callable[[*Ts], object], *args: *Ts) -> None:
         self._loop.call_soon_threadsafe(function, *args, context=task_context())
 
     def suspend(self) -> tuple[object, Callable[[], object]]:
@@ -322,9 +318,7 @@ class AsyncioLoop(EventLoop):
     def context_of(self, task: asyncio.Task[Any]) -> Context | None:
         if (known := _nursery_tasks.get(task)) is not None:
             return known.context
-        if sys.version_info >= (3, 12):
-            return task.get_context()
-        return next((each for each in gc.get_referents(task) if isinstance(each, Context)), None)
+        return task.get_context()
 
     def waiting_frames(self, task: asyncio.Task[Any]) -> Iterator[tuple[FrameType, int]]:
         awaited: Any = task.get_coro()

@@ -7,16 +7,14 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextvars import Context
 from types import FrameType
-from typing import Any, Final, Literal, Protocol, Self, TypeAlias, TypeVarTuple
-
-Ts = TypeVarTuple("Ts")
+from typing import Any, Final, Literal, Protocol, Self
 
 THREAD_CUSHION: Final = 0.05
 """Seconds of real time for which all tasks have to wait before they count as blocked. A thread may wake one meanwhile."""
 
-LoopName: TypeAlias = Literal["trio", "asyncio"]
+LoopName = Literal["trio", "asyncio"]
 
-NativeTask: TypeAlias = Any
+NativeTask = Any
 """A task of Trio or of asyncio. Code outside this package only compares it, and passes it to an `EventLoop`."""
 
 
@@ -34,7 +32,7 @@ class Nursery(Protocol):
     @property
     def cancel_scope(self) -> Cancellable: ...
 
-    def start_soon(self, run: Callable[[*Ts], Awaitable[object]], /, *args: *Ts, name: object = None) -> None:
+    def start_soon[*Ts](self, run: Callable[[*Ts], Awaitable[object]], /, *args: *Ts, name: object = None) -> None:
         """Start a task with a copy of the caller's context variables.
 
         Raises:
@@ -87,7 +85,7 @@ class EventLoop(ABC):
         """Whether the event loop runs. Call it only in the thread of the loop."""
 
     @abstractmethod
-    def call_from_thread(self, function: Callable[[*Ts], object], *args: *Ts) -> None:
+    def call_from_thread[*Ts](self, function: Callable[[*Ts], object], *args: *Ts) -> None:
         """Let the event loop call a function soon. Any thread may call this.
 
         Raises:

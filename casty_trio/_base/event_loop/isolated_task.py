@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import anyio
 import trio
@@ -21,7 +21,7 @@ from casty_trio._base.event_loop.asyncio_loop import awaited_tasks
 from casty_trio._base.event_loop.clean_up import CLEAN_UP_TIME
 from casty_trio._base.event_loop.interface import WrappedCoroutine
 
-CancelScope: TypeAlias = anyio.CancelScope | trio.CancelScope
+type CancelScope = anyio.CancelScope | trio.CancelScope
 
 CANCEL_INTERVAL: Final = 0.01
 """Seconds between two attempts to cancel a task of asyncio that is in a shielded scope."""

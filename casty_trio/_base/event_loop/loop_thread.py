@@ -21,14 +21,12 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager, null
 from contextvars import Context, copy_context
 from functools import cache
 from queue import Empty, SimpleQueue
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from outcome import Error, Outcome, acapture
 from sniffio import current_async_library_cvar
 from trio import CapacityLimiter, to_thread
 from trio.lowlevel import in_trio_run
-
-T = TypeVar("T")
 
 POLL_INTERVAL: Final = 0.25
 """Seconds between a waiting thread's checks that the loop still runs. On Windows, it notices Ctrl-C only at a check."""
@@ -63,7 +61,7 @@ def without_forks() -> AbstractContextManager[object]:
     return _Forks.lock
 
 
-async def await_on_asyncio(function: Callable[[], Awaitable[T]]) -> T:
+async def await_on_asyncio[T](function: Callable[[], Awaitable[T]]) -> T:
     """Await a function of a library that needs asyncio. On Trio, it runs in a thread, and a cancellation is passed on."""
     if not in_trio_run():
         return await function()
@@ -120,7 +118,7 @@ class LoopThread:
                 self._loop.close()
                 raise
 
-    def call(self, function: Callable[[], Awaitable[T]], context: Context) -> T:
+    def call[T](self, function: Callable[[], Awaitable[T]], context: Context) -> T:
         """Await a function in the loop, with these context variables. If the wait is interrupted, the function is cancelled.
 
         Raises:
@@ -135,7 +133,7 @@ class LoopThread:
             raise
         return result.unwrap()
 
-    async def call_from_trio(self, function: Callable[[], Awaitable[T]], context: Context) -> T:
+    async def call_from_trio[T](self, function: Callable[[], Awaitable[T]], context: Context) -> T:
         """Await a function in the thread's asyncio loop from a Trio task. A cancellation is passed on to the function."""
         results = SimpleQueue[Outcome[T]]()
         try:
@@ -172,7 +170,7 @@ class LoopThread:
             with suppress(LoopEndedError):
                 self._wait(paused, polls=FORK_TIMEOUT / POLL_INTERVAL)
 
-    def _wait(self, results: SimpleQueue[T], polls: float = float("inf")) -> T:
+    def _wait[T](self, results: SimpleQueue[T], polls: float = float("inf")) -> T:
         while polls > 0 and not (self.has_ended and results.empty()):
             with suppress(Empty):
                 return results.get(timeout=POLL_INTERVAL)

@@ -7,7 +7,7 @@ then each change.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from typing import Any, Literal, TypeAlias, TypeVar, get_args, overload
+from typing import Any, Literal, get_args, overload
 
 import msgspec
 
@@ -555,10 +555,8 @@ class MessageDropped(ClientEvent, frozen=True):
 # --- Subscriptions ----------------------------------------------------------------------------------------------------
 
 
-EventTypes: TypeAlias = tuple[type[Event], ...]
+type EventTypes = tuple[type[Event], ...]
 """The classes of events to which one call subscribes."""
-
-E = TypeVar("E", bound=Event)
 
 
 class EventStream(ABC):
@@ -570,7 +568,7 @@ class EventStream(ABC):
 
     @overload
     @abstractmethod
-    def subscribe(self, ref: ActorRef[E], event_type: type[E]) -> None: ...
+    def subscribe[E: Event](self, ref: ActorRef[E], event_type: type[E]) -> None: ...
     @overload
     @abstractmethod
     def subscribe(self, ref: ActorRef[Any], event_type: EventTypes) -> None: ...  # mypy infers no union from the classes

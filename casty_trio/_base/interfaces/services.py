@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, Generic, TypeAlias, TypeVar
+from typing import Any, Generic, TypeVar
 
 import msgspec
 
@@ -129,7 +129,7 @@ class Unsubscribe(msgspec.Struct, Generic[M], frozen=True):
     reply_to: ActorRef[Listing[M]]
 
 
-ReceptionistMessage: TypeAlias = Register[Any] | Deregister[Any] | Find[Any] | Subscribe[Any] | Unsubscribe[Any]
+type ReceptionistMessage = Register[Any] | Deregister[Any] | Find[Any] | Subscribe[Any] | Unsubscribe[Any]
 """The messages that the receptionist accepts."""
 
 

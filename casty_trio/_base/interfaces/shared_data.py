@@ -12,7 +12,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from contextlib import asynccontextmanager, closing
 from datetime import timedelta
 from types import NoneType
-from typing import Annotated, Any, ClassVar, Final, Generic, Literal, NamedTuple, Protocol, TypeAlias, TypeVar
+from typing import Annotated, Any, ClassVar, Final, Generic, Literal, NamedTuple, Protocol, TypeVar
 
 import msgspec
 from msgspec import Meta
@@ -28,16 +28,16 @@ TIMEOUT: Final = 5.0
 MAX_AMOUNT: Final = 2**48
 """The limit for one change of a counter. It leaves room for many changes, because counters have 64 bits."""
 
-Level: TypeAlias = int | Literal["local", "majority", "all"]
+Level = int | Literal["local", "majority", "all"]
 """How many nodes have to reply, this one included."""
 
-Name: TypeAlias = Annotated[str, Meta(max_length=1_000)]
+Name = Annotated[str, Meta(max_length=1_000)]
 
-EntryId: TypeAlias = tuple[int, int]
+EntryId = tuple[int, int]
 """The author and the number of the `Edit` that has added an entry."""
 
 
-Kind: TypeAlias = Literal["flag", "counter", "register", "set", "map"]
+Kind = Literal["flag", "counter", "register", "set", "map"]
 """The kinds of values. A map has only the entries of the values in it. A `View` reads each kind, `Replica` changes it."""
 
 
@@ -69,7 +69,7 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):  # there ma
         return self.kind if self.field == field else "map"
 
 
-Entries: TypeAlias = Mapping[EntryId, Entry]
+type Entries = Mapping[EntryId, Entry]
 
 
 class Position(msgspec.Struct, frozen=True, array_like=True):
@@ -406,7 +406,7 @@ class _Values:
         """Return the counter called ``name``."""
         return SharedCounter(self._access, *self._place(name))
 
-    def register(self, name: str, value_type: type[T]) -> SharedRegister[T | None]:
+    def register[T](self, name: str, value_type: type[T]) -> SharedRegister[T | None]:
         """Return the register called ``name``.
 
         Parameters:
@@ -416,7 +416,7 @@ class _Values:
         self._access.codec.declare(value_type)
         return SharedRegister[T | None](self._access, *self._place(name), value_type)
 
-    def set(self, name: str, item_type: type[I]) -> SharedSet[I]:
+    def set[I](self, name: str, item_type: type[I]) -> SharedSet[I]:
         """Return the set called ``name``.
 
         Parameters:

@@ -8,12 +8,9 @@ import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from ipaddress import ip_address
-from typing import TypeVar
 
 import anyio
 from anyio.abc import ByteStream
-
-T = TypeVar("T")
 
 MAX_UNSENT = 128 * 1024
 """Maximum number of unsent bytes that the kernel buffers for a connection. The default of the system is megabytes."""
@@ -21,13 +18,13 @@ MAX_UNSENT = 128 * 1024
 LOOPBACK = "127.0.0.1"
 
 
-def socket_attribute(provider: anyio.TypedAttributeProvider, attribute: T) -> T | None:
+def socket_attribute[T](provider: anyio.TypedAttributeProvider, attribute: T) -> T | None:
     """Return a ``SocketAttribute`` of a stream or listener; None if it has none, or has lost it with its connection."""
     try:
         return provider.extra(attribute, None)
     except OSError:  # some systems do not know the own address of a connection that was reset
         return None
-    except (AttributeError, ValueError):  # after a reset, the socket of uvloop is None, or has a negative descriptor
+    except AttributeError, ValueError:  # after a reset, the socket of uvloop is None, or has a negative descriptor
         return None
 
 

@@ -202,9 +202,6 @@ def describe_recipient(ref: ActorRef[Any] | str | None, message: object) -> str:
     return ref.path if isinstance(ref, ShardedRef) and ref.is_entity else repr(ref)
 
 
-R = TypeVar("R")
-
-
 class BroadcastRef(ActorRef[M_contra]):
     """A reference to the actors of one name on all members that are up. `spawn` returns it for `Behaviors.broadcasted`.
 
@@ -222,7 +219,7 @@ class BroadcastRef(ActorRef[M_contra]):
     __slots__ = ()
 
     @abstractmethod
-    async def ask_each(
+    async def ask_each[R](
         self, msg_factory: Callable[[ActorRef[R]], Any], *, timeout: float | timedelta = ASK_TIMEOUT, watch: bool = False
     ) -> tuple[R, ...]:
         """Ask all actors. `ActorSystem.ask` calls this method."""

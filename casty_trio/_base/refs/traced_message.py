@@ -56,7 +56,7 @@ def with_context(encoded_context: bytes | msgspec.Raw, message: object) -> Any:
     """Wrap a message with its decoded trace context. A malformed context is left out, because the message matters more."""
     try:
         return TracedMessage(_decode_context(encoded_context), message)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+    except msgspec.MsgspecError, UnicodeDecodeError, RecursionError:
         return message
 
 

@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Final
 
 import anyio
 
 from casty_trio._base.validation import import_extra
 
-T = TypeVar("T")
-
 LOOPS: Final = ("trio", "asyncio", "uvloop")
 
 
-def run_on(loop: str, program: Callable[[], Awaitable[T]]) -> T:
+def run_on[T](loop: str, program: Callable[[], Awaitable[T]]) -> T:
     """Run a program on one of the `LOOPS`, and return its result.
 
     Raises:

@@ -14,7 +14,7 @@ import math
 import selectors
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 import anyio
 import anyio.lowlevel
@@ -28,8 +28,6 @@ from starlette.types import ASGIApp, Message, Scope
 from casty_trio._base.logs import ThrottledLogger
 from casty_trio._base.operating_system.sockets import socket_attribute
 from casty_trio._cluster.remote.admission import address_of
-
-T = TypeVar("T")
 
 MAX_CONNECTIONS: Final = 64
 """A quarter of the 256 files that macOS gives a process by default."""
@@ -290,7 +288,7 @@ class _Request:
         self._incoming.close()
         self._unread.close()
 
-    async def _wait_for_client(self, operation: Awaitable[T], deadline: float, reason: str) -> T:
+    async def _wait_for_client[T](self, operation: Awaitable[T], deadline: float, reason: str) -> T:
         self.waits += 1
         try:
             with anyio.fail_after(deadline - anyio.current_time()):

@@ -85,7 +85,7 @@ class ClientFeed:
             self._versions[connection] = self.version
         except LinkClosedError:
             pass  # the client gets the data from its next contact
-        except (LinkFullError, MessageTooLargeError):
+        except LinkFullError, MessageTooLargeError:
             self._start_sending(connection)
 
     def _start_sending(self, connection: PeerConnection) -> None:

@@ -5,16 +5,14 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable, Iterable
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import anyio
 
 from casty_trio._base.event_loop import current_time
 
-E = TypeVar("E")
 
-
-class EffectQueue(Generic[E]):
+class EffectQueue[E]:
     """Performs the effects of a state machine in order, without recursion.
 
     An effect can cause an event, for which the state machine returns more effects. These come after those that are waiting.

@@ -26,7 +26,7 @@ import math
 from collections.abc import Callable, Iterable
 from functools import lru_cache
 from hashlib import blake2b
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, Final
 
 import msgspec
 from msgspec import Meta
@@ -314,18 +314,18 @@ def converged(view: MembershipView) -> bool:
 
 # --- Merging of rows --------------------------------------------------------------------------------------------------
 
-R = TypeVar("R", Member, Observation, SeenView)
 
-
-def _find(rows: tuple[R, ...], uid: int) -> R | None:
+def _find[R: (Member, Observation, SeenView)](rows: tuple[R, ...], uid: int) -> R | None:
     return next((row for row in rows if row.uid == uid), None)
 
 
-def _with(rows: tuple[R, ...], row: R) -> tuple[R, ...]:
+def _with[R: (Member, Observation, SeenView)](rows: tuple[R, ...], row: R) -> tuple[R, ...]:
     return _merge_rows(rows, (row,), lambda old, new: new)
 
 
-def _merge_rows(one: tuple[R, ...], other: tuple[R, ...], pick: Callable[[R, R], R]) -> tuple[R, ...]:
+def _merge_rows[R: (Member, Observation, SeenView)](
+    one: tuple[R, ...], other: tuple[R, ...], pick: Callable[[R, R], R]
+) -> tuple[R, ...]:
     if one == other:
         return one
     rows = {row.uid: row for row in one}
@@ -334,7 +334,7 @@ def _merge_rows(one: tuple[R, ...], other: tuple[R, ...], pick: Callable[[R, R],
     return tuple(rows[uid] for uid in sorted(rows))
 
 
-def _later(one: R, other: R) -> R:
+def _later[R: (Member, Observation, SeenView)](one: R, other: R) -> R:
     """The row with the higher version. If a faulty node has used a version twice, all nodes pick the same row."""
     return max(one, other, key=msgspec.structs.astuple)
 

@@ -8,7 +8,7 @@ fields at the end, with a default. A new field in a `MembershipView` also change
 
 from __future__ import annotations
 
-from typing import Annotated, Final, TypeAlias
+from typing import Annotated, Final
 
 import msgspec
 from msgspec import Meta
@@ -18,12 +18,12 @@ from casty_trio._base.interfaces.member import Member
 from casty_trio._cluster.membership.membership_view import MAX_MEMBERS, MembershipView, is_consistent
 from casty_trio._wire.serialization.protocol_messages import StrictDecoder, encode_message, strict_decoder
 
-Address: TypeAlias = tuple[str, int]
+Address = tuple[str, int]
 """The host and port of a node."""
 
-Addresses: TypeAlias = Annotated[tuple[Address, ...], Meta(max_length=MAX_MEMBERS)]
+Addresses = Annotated[tuple[Address, ...], Meta(max_length=MAX_MEMBERS)]
 
-ClusterSize: TypeAlias = Annotated[int, Meta(ge=0, le=MAX_MEMBERS)]
+ClusterSize = Annotated[int, Meta(ge=0, le=MAX_MEMBERS)]
 
 # --- Detecting failures -----------------------------------------------------------------------------------------------
 
@@ -55,7 +55,7 @@ class ProbeReply(msgspec.Struct, frozen=True, array_like=True, tag=4):
     alive: bool
 
 
-DetectorMessage: TypeAlias = Ping | Pong | Probe | ProbeReply
+DetectorMessage = Ping | Pong | Probe | ProbeReply
 
 
 # --- Joining or founding a cluster ------------------------------------------------------------------------------------
@@ -164,7 +164,7 @@ class Replaced(msgspec.Struct, frozen=True, array_like=True, tag=20):
 
 # --- Sending and receiving --------------------------------------------------------------------------------------------
 
-Message: TypeAlias = (
+Message = (
     DetectorMessage
     | Survey
     | SurveyReply

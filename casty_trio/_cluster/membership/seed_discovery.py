@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import anyio
 
@@ -16,8 +16,6 @@ from casty_trio._base.failure_guards import catch_failures
 from casty_trio._cluster.membership.messages import Address
 from casty_trio._cluster.membership.service import ClusterService
 from casty_trio._wire.discovery.lookups import Lookup, NodeDirectory, ask_once
-
-T = TypeVar("T")
 
 FIRST_LOOKUP_INTERVAL: Final = 1.0
 """Seconds between two look-ups while this node is in no cluster."""
@@ -112,7 +110,7 @@ class SeedDiscovery:
                 for error in errors:
                     self._cluster.node.cluster_log.warning("%s", error)
 
-    async def _try(
+    async def _try[T](
         self, problem: str, call: Callable[[], Awaitable[T]], errors: list[str], timeout: float = LOOKUP_TIMEOUT
     ) -> T | None:
         """Await a call of the discovery, and return its result; None after a failure or a timeout.

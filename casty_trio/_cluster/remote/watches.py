@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, TypeAlias
+from typing import Any
 
 import msgspec
 
@@ -25,10 +25,10 @@ from casty_trio._wire.transport.frames import FrameKind
 from casty_trio._wire.transport.link import Link
 from casty_trio.errors import MessageTooLargeError, NodeGoneError
 
-Key: TypeAlias = tuple[str, int]
+type Key = tuple[str, int]
 """Path and incarnation of an actor, as in a WATCH frame."""
 
-Target: TypeAlias = tuple[str, int, int]
+type Target = tuple[str, int, int]
 """Path, incarnation, and the uid of the node; uid 0 stands for any process at the address of the node."""
 
 

@@ -12,7 +12,7 @@ from contextlib import suppress
 from contextvars import Context, copy_context
 from functools import partial
 from random import Random
-from typing import Any, Final, Protocol, TypeAlias
+from typing import Any, Final, Protocol
 
 import anyio
 
@@ -37,7 +37,7 @@ from casty_trio.errors import (
     UnknownActorError,
 )
 
-QueryHandler: TypeAlias = Callable[[str, Any], Awaitable[object]]
+type QueryHandler = Callable[[str, Any], Awaitable[object]]
 """Gets the id of the entity and the query, and returns the reply. It is cancelled when nobody waits for the reply."""
 
 QUERY_TIMEOUT: Final = 240.0
@@ -68,7 +68,7 @@ async def ask_query(ask: Callable[[float], Awaitable[Any]], rng: Random, *, is_k
     while True:
         try:
             return await ask(QUERY_TIMEOUT * (1 - rng.random() / 4))
-        except (RequestRefusedError, ReplyDecodeError, ActorFailedError):
+        except RequestRefusedError, ReplyDecodeError, ActorFailedError:
             raise
         except AskTimeoutError:
             failures = lasting_failures = 0

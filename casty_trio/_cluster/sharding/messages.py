@@ -22,20 +22,20 @@ as the shard is MOVING. The order of fields is the wire format: add new fields a
 from __future__ import annotations
 
 from enum import IntEnum
-from typing import Annotated, TypeAlias
+from typing import Annotated
 
 import msgspec
 from msgspec import Meta
 
 from casty_trio._base.validation import MAX_SHARDS
 
-Natural: TypeAlias = Annotated[int, Meta(ge=0)]
-NumShards: TypeAlias = Annotated[int, Meta(ge=1, le=MAX_SHARDS)]
-Uid: TypeAlias = Annotated[int, Meta(ge=0, le=2**63 - 1)]
-Name: TypeAlias = Annotated[str, Meta(min_length=1, max_length=255)]
-Term: TypeAlias = tuple[Natural, Uid]
+Natural = Annotated[int, Meta(ge=0)]
+NumShards = Annotated[int, Meta(ge=1, le=MAX_SHARDS)]
+Uid = Annotated[int, Meta(ge=0, le=2**63 - 1)]
+Name = Annotated[str, Meta(min_length=1, max_length=255)]
+Term = tuple[Natural, Uid]
 """Identifies a coordinator: a number that rises with each new coordinator, and its uid. Regions obey the highest term."""
-Epoch: TypeAlias = tuple[Natural, Uid, Natural]
+Epoch = tuple[Natural, Uid, Natural]
 """Identifies one assignment of a shard: the coordinator's term number, its uid, and the assignment's sequence number."""
 
 
@@ -201,7 +201,7 @@ class AssignmentsAck(msgspec.Struct, array_like=True, frozen=True, tag="a"):
     ready: tuple[Natural, ...] = ()
 
 
-RegionMessage: TypeAlias = RegisterRegion | RequestReport | RegionReport | RejectRegion | ShardAssignments | AssignmentsAck
+RegionMessage = RegisterRegion | RequestReport | RegionReport | RejectRegion | ShardAssignments | AssignmentsAck
 
 
 class SendToNode(msgspec.Struct, frozen=True):

@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import math
-from typing import Generic, TypeVar
-
-K = TypeVar("K", int, str)
 
 
-class RecentCounter(Generic[K]):
+class RecentCounter[K: (int, str)]:
     """Counts repeated events by key, and starts again from one when an event has not happened for some time.
 
     Parameters:

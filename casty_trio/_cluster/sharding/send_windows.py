@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeAlias
+from typing import Final
 
 import anyio
 import msgspec
@@ -36,7 +36,7 @@ MAX_WINDOWS: Final = 10_000
 QUERY_PAUSE: Final = 0.05
 """Seconds before `send` asks a mailbox for room again, after a full buffer or connection has refused the request."""
 
-EntityKey: TypeAlias = tuple[str, str]
+type EntityKey = tuple[str, str]
 """The type and the id of an entity."""
 
 
@@ -114,7 +114,7 @@ async def _request_credit(query: Callable[[], Awaitable[int]]) -> int:
     """Ask an entity's mailbox for room by calling ``query``. Returns how many messages may be sent; 0 to ask again."""
     try:
         return await query()
-    except (MailboxFullError, OverloadedError):
+    except MailboxFullError, OverloadedError:
         await anyio.sleep(QUERY_PAUSE)
         return 0
     except CircularAskError:

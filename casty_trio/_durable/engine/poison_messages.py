@@ -28,7 +28,7 @@ from collections.abc import AsyncGenerator, Callable
 from contextlib import ExitStack, asynccontextmanager
 from contextvars import Context, ContextVar
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import anyio
 
@@ -74,7 +74,7 @@ class AttemptingActor(Protocol):
     async def wait_stored(self) -> None: ...
 
 
-Attempt: TypeAlias = tuple[AttemptingActor, int | AskId]
+Attempt = tuple[AttemptingActor, int | AskId]
 """An actor, and the position of the stored message or the id of the ask that it handles."""
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator
 from datetime import timedelta
-from typing import Any, TypeVar
+from typing import Any
 
 from casty_trio._base.interfaces.context import EntityShape
 from casty_trio._base.interfaces.pubsub import Topic
@@ -14,9 +14,6 @@ from casty_trio._durable.entities.gateway import EntityGateway
 from casty_trio._durable.entities.history import EntityEvents
 from casty_trio._durable.entities.proxy import new_proxy, target_of
 from casty_trio.errors import SettingsError
-
-E = TypeVar("E", bound=EntityShape)
-T = TypeVar("T")
 
 
 class EntityAccess(ABC):
@@ -28,7 +25,7 @@ class EntityAccess(ABC):
     @abstractmethod
     def _entities(self) -> EntityGateway: ...
 
-    def entity(
+    def entity[E: EntityShape](
         self,
         cls: type[E],
         id: str,  # noqa: A002 - the usual name
@@ -60,7 +57,7 @@ class EntityAccess(ABC):
         proxy: E = new_proxy(self._entities, cls, id, call_timeout, idempotency_key)
         return proxy
 
-    def history(self, entity: EntityShape, /, *event_types: type[T], after: int = 0) -> AsyncIterator[tuple[int, T]]:
+    def history[T](self, entity: EntityShape, /, *event_types: type[T], after: int = 0) -> AsyncIterator[tuple[int, T]]:
         """Iterate over the stored events of an entity, with their numbers. This does not start the entity, or wait for it.
 
         It yields the events of the classes ``event_types`` with a number above ``after``. Events that are stored after the
@@ -71,7 +68,7 @@ class EntityAccess(ABC):
         """
         return EntityEvents(target_of(entity), event_types, after, follows=False)
 
-    def follow(self, entity: Entity[Any], /, *event_types: type[T], after: int = 0) -> AsyncIterator[tuple[int, T]]:
+    def follow[T](self, entity: Entity[Any], /, *event_types: type[T], after: int = 0) -> AsyncIterator[tuple[int, T]]:
         """Iterate over the stored events of an entity and then over its new ones, with their numbers.
 
         Each event comes once and in order. The numbers rise, and may skip. The iteration waits while nodes or the store are

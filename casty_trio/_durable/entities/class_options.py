@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TypeVar
 
 import msgspec
 from msgspec.structs import replace
 
 from casty_trio.errors import SettingsError
 
-Options = TypeVar("Options", bound=msgspec.Struct)
 
-
-def inherit_options(cls: type, keywords: Mapping[str, object], known: Mapping[type, Options], defaults: Options) -> Options:
+def inherit_options[Options: msgspec.Struct](
+    cls: type, keywords: Mapping[str, object], known: Mapping[type, Options], defaults: Options
+) -> Options:
     """Combine the keywords of a new class with the options of its nearest base class. The name is not inherited.
 
     Parameters:

@@ -25,7 +25,7 @@ import math
 from collections import deque
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator
 from itertools import islice
-from typing import Final, TypeAlias, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -34,8 +34,6 @@ from casty_trio._durable.shared_data.journal import SMALL, Shape, ValueJournal, 
 from casty_trio._durable.shared_data.views import sum_of
 from casty_trio._wire.serialization.protocol_messages import StrictDecoder, encode_message, strict_decoder
 from casty_trio.errors import UsageError
-
-T = TypeVar("T")
 
 KEPT_BYTES: Final = 4 * 1024 * 1024
 """How many bytes of recent edits a node keeps for nodes that have missed them. A node that lacks more gets a snapshot."""
@@ -58,10 +56,10 @@ MAX_REMOVED: Final = 1_000
 MAX_SCANNED: Final = 100
 """A set with more entries than this gets an `ItemIndex`, so that a change finds an item without scanning the set."""
 
-VersionMap: TypeAlias = dict[int, int]
+VersionMap = dict[int, int]
 """A version vector: for the uid of each node that has changed shared values, the sequence number of its last edit."""
 
-Place: TypeAlias = tuple[str, str]
+Place = tuple[str, str]
 """The name of a shared value (key), and the name of a value inside it if it is a map (field; otherwise "")."""
 
 
@@ -154,7 +152,7 @@ class StoreRequest(msgspec.Struct, frozen=True, array_like=True, tag=7):
     versions: VersionMap
 
 
-Message: TypeAlias = Edits | Versions | Missing | StatePart | ReadRequest | ReadReply | StoreRequest
+Message = Edits | Versions | Missing | StatePart | ReadRequest | ReadReply | StoreRequest
 
 pack: Final = encode_message
 unpack: Final[StrictDecoder[Message]] = strict_decoder(Message, "a message about shared values")
@@ -532,7 +530,7 @@ def edits_in_parts(edits: Iterable[Edit], part: int, *, confirm: bool) -> Iterat
         yield Edits(some, confirm=confirm and index == len(parts) - 1)
 
 
-def split(items: Iterable[T], max_bytes: int, size_of: Callable[[T], int]) -> Iterator[tuple[T, ...]]:
+def split[T](items: Iterable[T], max_bytes: int, size_of: Callable[[T], int]) -> Iterator[tuple[T, ...]]:
     """Split items into parts of at most ``max_bytes`` bytes. A larger item is a part of its own."""
     part = list[T]()
     total = 0

@@ -102,7 +102,7 @@ def _parse(text: str) -> object:
     try:
         value = msgspec.json.decode(text)
         msgspec.msgpack.encode(value)
-    except (msgspec.DecodeError, OverflowError, RecursionError):
+    except msgspec.DecodeError, OverflowError, RecursionError:
         return text
     return value
 

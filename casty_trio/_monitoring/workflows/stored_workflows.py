@@ -6,7 +6,7 @@ import json
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from itertools import islice
-from typing import Final, TypeAlias
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
@@ -64,7 +64,7 @@ EVENT_NAMES: Final = {
     "deploy": "continued with changed code",
 }
 
-Openings: TypeAlias = dict[int, tuple[Operation, float]]
+type Openings = dict[int, tuple[Operation, float]]
 """Operations with the times of their starts, by number."""
 
 

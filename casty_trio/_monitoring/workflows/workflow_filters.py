@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from datetime import UTC, datetime
-from typing import Literal, TypeAlias, TypedDict, cast, get_args
+from typing import Literal, TypedDict, cast, get_args
 
 from msgspec.structs import replace
 
@@ -17,7 +17,7 @@ from casty_trio._workflows.handles import search
 from casty_trio._workflows.records import FAILING_AFTER
 from casty_trio.errors import SettingsError, UsageError
 
-WorkflowProblem: TypeAlias = Literal["failing", "hung", "flooded"]
+WorkflowProblem = Literal["failing", "hung", "flooded"]
 
 
 class WorkflowFilters(TypedDict, total=False):

@@ -8,7 +8,7 @@ from collections.abc import Callable, Generator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
-from typing import IO, Final, TypeVar
+from typing import IO, Final
 
 from msgspec.structs import replace
 
@@ -39,8 +39,6 @@ try:
 except ImportError:  # Windows: SQLite's own lock is enough there, although it is less fair
     fcntl = None  # type: ignore[assignment]
 
-
-T = TypeVar("T")
 
 _log = library_logger("store")
 
@@ -322,12 +320,12 @@ class Database:
 
         return self.transact(apply)
 
-    def read(self, work: Callable[[Database], T]) -> T:
+    def read[T](self, work: Callable[[Database], T]) -> T:
         """Run a function that changes nothing. It does not wait for other processes."""
         with self._watch():
             return work(self)
 
-    def transact(self, work: Callable[[sqlite3.Connection], T]) -> T:
+    def transact[T](self, work: Callable[[sqlite3.Connection], T]) -> T:
         """Run a function in one transaction. Only one runs at a time, so positions follow the order of the commits."""
         self.waits_for_writer = True
         with self._turn(), self._watch():

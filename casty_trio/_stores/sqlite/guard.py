@@ -24,7 +24,7 @@ from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from itertools import count
 from pathlib import Path
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 if sys.platform == "linux":
     import fcntl
@@ -32,7 +32,7 @@ else:
     # Only Linux uses `_TwinLock`, but type checkers read it on each system.
     fcntl: Any = None
 
-Inode: TypeAlias = tuple[int, int]
+type Inode = tuple[int, int]
 """The numbers of a device and of a file on it."""
 
 

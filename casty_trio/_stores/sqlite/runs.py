@@ -5,7 +5,7 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from casty_trio._stores.runs.records import CommandResult, ExchangeResult, RunCommand, RunCommit, Take
 from casty_trio._stores.runs.tables import HAS_EVENTS, LOST_WORKERS
@@ -14,18 +14,16 @@ from casty_trio._stores.sql_store import SqlStore
 from casty_trio._stores.sqlite.run_changes import RunChanges
 from casty_trio._stores.sqlite.run_queues import RunTaker
 
-T = TypeVar("T")
-
 
 class OpenDatabase(Protocol):
     connection: sqlite3.Connection
 
-    def read(self, work: Callable[[Any], T]) -> T: ...
-    def transact(self, work: Callable[[sqlite3.Connection], T]) -> T: ...
+    def read[T](self, work: Callable[[Any], T]) -> T: ...
+    def transact[T](self, work: Callable[[sqlite3.Connection], T]) -> T: ...
 
 
 class RunWithDatabase(Protocol):
-    def __call__(self, work: Callable[[OpenDatabase], T], /) -> Awaitable[T]: ...
+    def __call__[T](self, work: Callable[[OpenDatabase], T], /) -> Awaitable[T]: ...
 
 
 class SqliteRuns(SqlRuns):
@@ -44,7 +42,7 @@ class SqliteRuns(SqlRuns):
         super().__init__(store)
         self._run = run
 
-    async def _transaction(self, work: Callable[[sqlite3.Connection], T]) -> T:
+    async def _transaction[T](self, work: Callable[[sqlite3.Connection], T]) -> T:
         return await self._run(lambda database: database.transact(work))
 
     async def apply(self, commands: Sequence[RunCommand]) -> list[CommandResult]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 from casty_trio._base.refs.entity import hash_of
 from casty_trio._cluster.membership.member_table import MemberChange
@@ -34,8 +34,6 @@ from casty_trio._stores.sql_store import (
     posted_row,
 )
 from casty_trio._stores.state_index import IndexValues, UnindexedState, entries, field_list
-
-T = TypeVar("T")
 
 MAX_VALUES: Final = 50
 """The maximum number of replies in one statement. Each count needs another statement in the cache of the connection."""
@@ -139,7 +137,7 @@ def commit_all(database: sqlite3.Connection, commits: Sequence[StateCommit]) -> 
     return accepted
 
 
-def _parts(items: list[T]) -> list[list[T]]:
+def _parts[T](items: list[T]) -> list[list[T]]:
     return [items[start : start + MAX_VALUES] for start in range(0, len(items), MAX_VALUES)]
 
 

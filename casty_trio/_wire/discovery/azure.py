@@ -11,7 +11,7 @@ import math
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import KW_ONLY, dataclass
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import anyio
 
@@ -20,8 +20,6 @@ from casty_trio._base.errors import DiscoveryError
 from casty_trio._base.validation import Flag, Interval, OptionalText, Text, check_fields, import_extra
 from casty_trio._wire.discovery.lookups import NodeDirectory, OptionalEnv
 from casty_trio.errors import SettingsError
-
-T = TypeVar("T")
 
 CONNECTION_STRING: Final = "AZURE_STORAGE_CONNECTION_STRING"
 
@@ -119,7 +117,7 @@ class AzureTable(NodeDirectory):
         if not self.read_only:
             await self._call(lambda client: client.delete_entity(self.service, _row_of(host, port)))
 
-    async def _call(self, work: Callable[[Any], T]) -> T:
+    async def _call[T](self, work: Callable[[Any], T]) -> T:
         """Call a function with the table's client in a thread. Raises `DiscoveryError` after a failure or the timeout."""
         try:
             with anyio.fail_after(self.timeout):

@@ -61,7 +61,7 @@ class ApiResponse(NamedTuple):
         """The reason for a refusal. The API sends a ``Status``, and a proxy in front of it may send any text."""
         try:
             text = msgspec.json.decode(self.body, type=_Status).message
-        except (msgspec.MsgspecError, UnicodeDecodeError):
+        except msgspec.MsgspecError, UnicodeDecodeError:
             text = self.body.decode(errors="replace")
         return text[:MAX_MESSAGE_LENGTH]
 

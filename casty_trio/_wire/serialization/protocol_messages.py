@@ -8,15 +8,13 @@ stays open, and the message is refused.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final
 
 import msgspec
 
 from casty_trio._base.errors import ProtocolError
 
-T = TypeVar("T")
-
-StrictDecoder: TypeAlias = Callable[[memoryview | bytes], T]
+type StrictDecoder[T] = Callable[[memoryview | bytes], T]
 """Decodes bytes, or raises an error, in most cases `ProtocolError`."""
 
 MALFORMED: Final = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)

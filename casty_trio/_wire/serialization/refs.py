@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import msgspec
 
@@ -139,9 +139,9 @@ def unpack_broadcast(payload: memoryview) -> str:
         raise DecodeError(f"a broadcast ref is malformed: {error}") from error
 
 
-RefWriter: TypeAlias = Callable[[ActorRef[Any]], tuple[int, bytes]]
+type RefWriter = Callable[[ActorRef[Any]], tuple[int, bytes]]
 """Encodes a ref for one connection, as extension code and payload."""
-RefReader: TypeAlias = Callable[[int, memoryview], ActorRef[Any]]
+type RefReader = Callable[[int, memoryview], ActorRef[Any]]
 """Decodes a ref from one connection, by extension code and payload. It raises `DecodeError` for a malformed ref."""
 
 TIMESTAMP: Final = -1

@@ -10,7 +10,7 @@ import gc
 from collections.abc import Callable, Iterable
 from enum import Enum
 from types import CoroutineType, FrameType, FunctionType, GeneratorType, MethodType, ModuleType, NoneType
-from typing import Any, Final, TypeAlias, cast
+from typing import Any, Final, cast
 
 import msgspec
 
@@ -27,7 +27,7 @@ OBJECT_HEADER: Final = 32
 _SHARED: Final = (NoneType, bool, type, Enum, ModuleType, FunctionType, MethodType, FrameType, CoroutineType, GeneratorType)
 _SHARED_PACKAGES: Final = frozenset({"trio", "anyio", "asyncio", "logging", "threading"})
 
-_Measure: TypeAlias = int | Callable[[Any], Iterable[object]]
+type _Measure = int | Callable[[Any], Iterable[object]]
 """The size of all objects of a class, or a function that returns the parts of one."""
 
 _measures: dict[type, _Measure] = {}

@@ -15,7 +15,7 @@ from enum import Enum
 from functools import lru_cache
 from itertools import chain
 from operator import attrgetter, itemgetter
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import msgspec
@@ -28,10 +28,10 @@ from casty_trio._wire.serialization.types.immutable_collections import as_builti
 from casty_trio._wire.serialization.types.type_inspection import TypeInfo, TypeInspector, TypeKind, class_of
 from casty_trio.errors import DecodeError
 
-ZoneTest: TypeAlias = Callable[[Iterable[Any]], bool]
+type ZoneTest = Callable[[Iterable[Any]], bool]
 """Returns whether any of some values of one type contains a zoned time."""
 
-_Payload: TypeAlias = tuple[str, str | None, bool]
+_Payload = tuple[str, str | None, bool]
 """The local time with its offset in ISO 8601, the key of its `ZoneInfo`, and its ``fold``."""
 
 _decode_payload: Final[StrictDecoder[_Payload]] = strict_decoder(_Payload, "a time with a zone", DecodeError)
@@ -209,6 +209,6 @@ def _zone_named(key: str) -> ZoneInfo:
     try:
         if _ZONE_KEY.fullmatch(key):
             return ZoneInfo(key)
-    except (ZoneInfoNotFoundError, ValueError, OSError):
+    except ZoneInfoNotFoundError, ValueError, OSError:
         pass
     raise DecodeError(f"this machine does not have the time zone '{escaped(key)}': install or update the package tzdata")

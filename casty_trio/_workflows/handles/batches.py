@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Generic, TypeVar
 
 import anyio
 import msgspec
@@ -13,17 +12,14 @@ from casty_trio._actors.service_nursery import ServiceNursery
 from casty_trio._durable.engine.store_calls import BatchQueue
 from casty_trio.errors import CastyError, StoreUnavailableError
 
-A = TypeVar("A")
-R = TypeVar("R")
 
-
-class _Call(msgspec.Struct, Generic[A, R], eq=False):
+class _Call[A, R](msgspec.Struct, eq=False):
     argument: A
     done: anyio.Event
     result: Outcome[R] | None = None
 
 
-class BackgroundBatches(Generic[A, R]):
+class BackgroundBatches[A, R]:
     """Calls a function with the arguments of up to ``max_size`` waiting callers, and again after a `StoreUnavailableError`.
 
     Unlike in `BatchedCalls`, a separate task makes the call. A call of the store cannot be cancelled, so a caller that made

@@ -23,7 +23,6 @@ from casty_trio.errors import InvalidCallError, SettingsError, UsageError
 
 P = ParamSpec("P")
 R_co = TypeVar("R_co", covariant=True)
-T = TypeVar("T")
 
 
 class JobKeywords(WorkflowKeywords, StepKeywords, total=False):
@@ -100,16 +99,16 @@ class Job(JobBase, Generic[P, R_co]):
     if TYPE_CHECKING:
         # Overloads of `job` itself would let mypy forget the parameters of a function whose result has no annotation.
         @overload
-        def _awaited_result(self: Job[..., Coroutine[Any, Any, T]]) -> T: ...
+        def _awaited_result[T](self: Job[..., Coroutine[Any, Any, T]]) -> T: ...
         @overload
         def _awaited_result(self) -> R_co: ...
         def _awaited_result(self) -> Any: ...
 
 
 @overload
-def job(function: Callable[P, T], /) -> Job[P, T]: ...
+def job[**P, T](function: Callable[P, T], /) -> Job[P, T]: ...
 @overload
-def job(**options: Unpack[JobKeywords]) -> Callable[[Callable[P, T]], Job[P, T]]: ...
+def job[**P, T](**options: Unpack[JobKeywords]) -> Callable[[Callable[P, T]], Job[P, T]]: ...
 def job(function: Callable[..., Any] | None = None, /, **options: Unpack[JobKeywords]) -> Any:
     """Make a function a background job: a workflow of one step. A plain ``def`` runs in a thread.
 

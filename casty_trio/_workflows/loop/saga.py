@@ -7,7 +7,7 @@ from contextvars import ContextVar
 from enum import Enum, auto
 from functools import partial
 from types import TracebackType
-from typing import Final, ParamSpec, Self
+from typing import Final, Self
 
 from casty_trio._base.error_text import describe_error
 from casty_trio._base.failures import leaf_errors
@@ -20,8 +20,6 @@ from casty_trio._workflows.loop.workflow_loop import (
     running_workflow_loop,
 )
 from casty_trio.errors import ApplicationError
-
-P = ParamSpec("P")
 
 FAILURES: Final = (ApplicationError, TimeoutError, CancelledError, GeneratorExit)
 """The exceptions for which a saga compensates. Any other one is a bug."""
@@ -66,7 +64,7 @@ class Saga:
         self._is_nested = False
         self._bug: BaseException | None = None
 
-    def on_failure(self, function: Callable[P, Awaitable[object]], /, *args: P.args, **kwargs: P.kwargs) -> None:
+    def on_failure[**P](self, function: Callable[P, Awaitable[object]], /, *args: P.args, **kwargs: P.kwargs) -> None:
         """Declare a call for the case that the block ends with an `ApplicationError`, a `TimeoutError` or a cancellation.
 
         Parameters:
@@ -79,7 +77,7 @@ class Saga:
         """
         self._declare(function, args, kwargs, always=False)
 
-    def always(self, function: Callable[P, Awaitable[object]], /, *args: P.args, **kwargs: P.kwargs) -> None:
+    def always[**P](self, function: Callable[P, Awaitable[object]], /, *args: P.args, **kwargs: P.kwargs) -> None:
         """Declare a call as `on_failure` does, which also runs if the block succeeds.
 
         Parameters:

@@ -161,6 +161,6 @@ def _picklable(value: object) -> object:
     if not isinstance(value, str | int | float | None):
         try:
             load(dump(value, "a field of a log record"))
-        except (Exception, LoopMistake):  # noqa: BLE001 - `extra=` may have any object
+        except Exception, LoopMistake:  # noqa: BLE001 - `extra=` may have any object
             return repr(value)
     return value

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self
 
 from anyio.lowlevel import checkpoint
 
@@ -22,9 +22,6 @@ from casty_trio._workflows.schedules.schedule_entity import ScheduleEntity
 from casty_trio._workflows.schedules.schedule_info import ScheduleInfo
 from casty_trio._workflows.workflow_type import workflow_type_of
 from casty_trio.errors import UnknownActorError
-
-A = TypeVar("A")
-T = TypeVar("T")
 
 MAX_NAME_BYTES: Final = 900
 """The maximum length of a schedule's name. With a time, it forms the id of a workflow, which has at most 1 000 bytes."""
@@ -53,7 +50,7 @@ class Schedules:
         self._gateway = gateway
         self._wait_declared = wait_declared
 
-    async def set(
+    async def set[A](
         self,
         name: str,
         cls: WorkflowOrJob[A, Any],
@@ -155,7 +152,7 @@ class Schedules:
         """
         return await self._call(name, lambda schedule: schedule.delete())
 
-    async def _call(self, name: str, call: Callable[[ScheduleEntity], Awaitable[T]]) -> T:
+    async def _call[T](self, name: str, call: Callable[[ScheduleEntity], Awaitable[T]]) -> T:
         _check_name(name)
         if self._wait_declared is not None:
             await self._wait_declared()

@@ -11,7 +11,7 @@ from collections.abc import Callable, Generator, Iterable, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from contextvars import Context, ContextVar
 from dataclasses import dataclass
-from typing import Final, TypeAlias
+from typing import Final
 
 from casty_trio._base.failure_guards import fail_on_exit
 from casty_trio._base.validation import check_callable, refuse
@@ -43,8 +43,8 @@ class StepAttempt:
     carried: Mapping[str, str]
 
 
-Middleware: TypeAlias = Callable[[StepAttempt], AbstractContextManager[object]]
-Carry: TypeAlias = Callable[[], Mapping[str, str]]
+type Middleware = Callable[[StepAttempt], AbstractContextManager[object]]
+type Carry = Callable[[], Mapping[str, str]]
 
 _added: Final[dict[Middleware, Carry | None]] = {}
 

@@ -7,7 +7,7 @@ often as that result does.
 from __future__ import annotations
 
 import threading  # noqa: TID251 - only for a lock; it starts no thread
-from typing import Final, TypeAlias
+from typing import Final
 
 from casty_trio._base.validation import check_count, refuse
 from casty_trio.errors import UsageError
@@ -20,7 +20,7 @@ MAX_NAME_LENGTH: Final = 40
 MAX_AMOUNT: Final = 2**63 - 1
 """The largest number that can be stored. Sums are capped at it."""
 
-Usage: TypeAlias = dict[str, int]
+Usage = dict[str, int]
 
 _lock: Final = threading.Lock()  # plain steps run in threads
 

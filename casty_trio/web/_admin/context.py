@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TypeAlias
 from urllib.parse import quote
 
 from starlette.exceptions import HTTPException
@@ -13,7 +12,7 @@ from starlette.requests import HTTPConnection
 from casty_trio._client.client import ClusterClient
 from casty_trio._node.system import ClusteredActorSystem
 
-Observed: TypeAlias = ClusteredActorSystem | ClusterClient
+Observed = ClusteredActorSystem | ClusterClient
 
 NO_SYSTEM = 'there is no system yet: let the lifespan of the app yield {"system": system}, or pass it to admin_app'
 

@@ -64,7 +64,7 @@ class Action:
         try:
             details = await self.run(visit)
             state = "done"
-        except (RequestRefusedError, SettingsError, HTTPException):
+        except RequestRefusedError, SettingsError, HTTPException:
             state = "new"
             raise
         finally:

@@ -162,7 +162,7 @@ async def test_stream_ends_with_a_task_that_returns_on_trio() -> None:
 
 @only_on_asyncio
 async def test_stream_outlasts_the_tasks_of_wait_for_on_asyncio() -> None:
-    """L27: on Python 3.11, each ``wait_for`` has a task of its own."""
+    """L27."""
     async with open_desk() as (system, desk), aclosing(events(system, desk)) as body:
         assert [await asyncio.wait_for(anext(body, None), 1) for _ in range(4)] == [0, 1, 2, None]
 

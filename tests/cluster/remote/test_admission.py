@@ -74,7 +74,7 @@ async def is_closed(stream: ByteStream) -> bool:
         try:
             while True:
                 await stream.receive()
-        except (anyio.EndOfStream, anyio.BrokenResourceError):
+        except anyio.EndOfStream, anyio.BrokenResourceError:
             return True
     return False
 

@@ -9,14 +9,13 @@ from functools import partial
 from importlib import import_module
 from typing import Any
 
-import django
 from django.contrib.auth.models import Group
 from django.db import transaction
 from django.utils import timezone, translation
 
 from casty_trio import RetryAfter
 
-TASKS = "django.tasks" if django.VERSION >= (6,) else "django_tasks"
+TASKS = "django.tasks"
 
 
 def task(**options: object) -> Callable[[Callable[..., object]], Any]:

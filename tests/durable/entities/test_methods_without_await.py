@@ -62,7 +62,7 @@ async def test_plain_function_that_is_marked_as_a_coroutine_function_may_wait() 
         return reply_later(self)
 
     class Decorated(Waiter):
-        later = getattr(inspect, "markcoroutinefunction", lambda function: function)(wrapper)  # since Python 3.12
+        later = inspect.markcoroutinefunction(wrapper)
 
     async with TestSystem() as system:
         system.serve(Decorated)

@@ -266,7 +266,7 @@ class Model:
                     results.append(str(request.done[place]))
                 elif not verb.startswith("use"):
                     results.append(str(self._use_state(desk, verb, argument, request.program[:place])))
-        except (FailedError, ApplicationError):
+        except FailedError, ApplicationError:
             self._roll_back(request, len(reached))
             raise
         if Instruction("reset") in request.program:

@@ -3,11 +3,10 @@
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
-from typing import Any
+from typing import Any, TypeAliasType
 
 import anyio
 import pytest
-from typing_extensions import TypeAliasType
 
 from casty_trio import (
     Actor,

@@ -4,7 +4,7 @@ python -m tests.tools.bench.call_counts
 
 The operations run in the simulator, so the machine and its load have no effect. Only the functions of casty_trio count,
 on both sides of the network, and each only when it starts. So the counts do not depend on the code of Trio, or on how
-often a coroutine is resumed. Comprehensions do not count, because they are not functions since Python 3.12.
+often a coroutine is resumed.
 """
 
 from __future__ import annotations
@@ -48,8 +48,8 @@ SEED = 1
 WARM_UP = 5
 REPETITIONS = 20
 FUNCTIONS_SHOWN = 20
-NO_CALLS = ("<listcomp>", "<setcomp>", "<dictcomp>", "__annotate__")
-"""The code names of comprehensions, which are functions only before Python 3.12."""
+NO_CALLS = ("__annotate__",)
+"""The code names of functions that only Python calls, to evaluate annotations."""
 
 
 class Job(Workflow[int, int], queue=Queue(limit=10)):

@@ -57,7 +57,7 @@ def test_published_figures_need_seven_rounds(capsys: pytest.CaptureFixture[str])
 
 @pytest.mark.parametrize("numbers", [[0, 1], [0, 1, 2, 3], [0, 2, 1]], ids=["short", "long", "out of order"])
 def test_reader_refuses_a_wrong_stream(numbers: list[int]) -> None:
-    async def items() -> AsyncGenerator[int, None]:
+    async def items() -> AsyncGenerator[int]:
         for number in numbers:
             yield number
 

@@ -130,7 +130,7 @@ def _matches(pattern: object, code: object) -> bool:
     if isinstance(pattern, list):
         if len(pattern) == 1 and _is_any(pattern[0]):
             return isinstance(code, list)
-        return isinstance(code, list) and len(pattern) == len(code) and all(map(_matches, pattern, code))
+        return isinstance(code, list) and len(pattern) == len(code) and all(map(_matches, pattern, code, strict=True))
     return pattern == code
 
 

@@ -28,7 +28,7 @@ def azure_tables(port: int | None = None) -> Generator[str]:
     """Start a table service, and yield its connection string. Skips the test if Azurite is not installed."""
     program = shutil.which("azurite-table")
     if program is None:
-        pytest.skip("azurite-table is missing: npm install --global azurite@3.35.0")
+        pytest.skip("azurite-table is missing: npm install --global azurite@3.38.0")
     port = port or reserve_port()
     options = ["--tablePort", str(port), "--inMemoryPersistence", "--skipApiVersionCheck", "--silent", "--disableTelemetry"]
     with subprocess.Popen([program, *options], stdout=subprocess.PIPE) as server:

@@ -94,7 +94,7 @@ async def test_connection_string_comes_from_the_environment(table: dict[str, Any
     assert await find() == (ONE,)
 
 
-@pytest.mark.filterwarnings("ignore:Testing an element's truth value")  # in the library of Azure, from Python 3.12
+@pytest.mark.filterwarnings("ignore:Testing an element's truth value")  # in the library of Azure
 async def test_wrong_credentials_are_a_discovery_error(table: dict[str, Any]) -> None:
     wrong = table["connection_string"].replace("AccountKey=E", "AccountKey=F")
     with pytest.raises(DiscoveryError, match="cannot be used"):

@@ -66,7 +66,7 @@ def identical(left: Any, right: Any) -> bool:
             any(identical(key, other) and identical(item, right[other]) for other in right) for key, item in left.items()
         )
     if isinstance(left, list | tuple):
-        return len(left) == len(right) and all(map(identical, left, right))
+        return len(left) == len(right) and all(map(identical, left, right, strict=True))
     if isinstance(left, set | frozenset):
         return len(left) == len(right) and all(any(identical(item, other) for other in right) for item in left)
     return bool(left == right)

@@ -185,7 +185,7 @@ class Mixed(Enum):
     CREDIT = 2.5
 
 
-class Rights(Flag, boundary=STRICT):  # the default since Python 3.11.4
+class Rights(Flag, boundary=STRICT):
     READ = 1
 
 

@@ -61,7 +61,7 @@ def aliased(entity_id: str) -> Behavior[Alias]:
     return Behaviors.same()
 
 
-def optional(entity_id: str) -> Behavior[Optional[A]]:  # noqa: UP045 - the older syntax
+def optional(entity_id: str) -> Behavior[Optional[A]]:
     return Behaviors.same()
 
 
@@ -249,7 +249,7 @@ def test_message_types_are_found_with_a_short_stack() -> None:
 def test_annotations_are_reduced_to_plain_types() -> None:
     assert strip_annotation(Annotated[Id, 1]) is str
     assert strip_annotation(None) is type(None)
-    assert union_members(Optional[Annotated[A | B, 1]]) == (A, B, type(None))  # noqa: UP045 - the older syntax
+    assert union_members(Optional[Annotated[A | B, 1]]) == (A, B, type(None))
 
 
 def test_handler_with_an_invalid_signature_has_no_message_types() -> None:

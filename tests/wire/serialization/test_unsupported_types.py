@@ -145,7 +145,7 @@ BAD_FIELDS: list[Any] = [
     io.TextIOWrapper,
     typing.IO[str],
     typing.TextIO,
-    Generator[int, None, None],
+    Generator[int],
     Iterator[int],
     deque[int],
     defaultdict[str, int],

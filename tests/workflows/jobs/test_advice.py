@@ -3,12 +3,11 @@
 from collections.abc import Callable
 from contextlib import closing
 from socket import socket
-from typing import Annotated, Any
+from typing import Annotated, Any, TypeAliasType
 
 import anyio
 import pytest
 from fastapi import Depends
-from typing_extensions import TypeAliasType
 
 from casty_trio import Actor, Behaviors, ClusteredActorSystem, Entity, Queue, Workflow, current_workflow, job, step
 from casty_trio._cli.node.programs import _serve_all

@@ -9,7 +9,7 @@ import math
 import sys
 from collections.abc import Awaitable, Callable, Container
 from functools import partial
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -52,12 +52,10 @@ from casty_trio.errors import (
     UnknownActorError,
 )
 
-T = TypeVar("T")
-
 NO_REPLY: Final = (ActorStoppedError, AskTimeoutError, HandlerTimeoutError, OutcomeUnknownError, StoreUnavailableError)
 """The failures of a method whose nested call gets no reply."""
 
-EntityTarget: TypeAlias = "LocalRef[Any] | PausedEntity"
+type EntityTarget = LocalRef[Any] | PausedEntity
 """Takes the messages of an entity: the ref of its actor, or the `PausedEntity` while the actor stops."""
 
 
@@ -371,7 +369,7 @@ class HostedEntity(HostedActor):
             return await load_state()
         return await self.claim(load_state)
 
-    async def claim(self, claim_row: Callable[[], Awaitable[T]]) -> T:
+    async def claim[T](self, claim_row: Callable[[], Awaitable[T]]) -> T:
         """Claim the row under the shard's fencing token, and retry with a higher token if the store refuses it."""
 
         async def attempt(token: tuple[int, int]) -> T:

@@ -56,7 +56,7 @@ def _read_snapshot(stored: bytes | None) -> Snapshot | None:
     """Decode a stored state as a snapshot; None if it is missing, or is not a snapshot."""
     try:
         return None if stored is None else _decode(stored)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+    except msgspec.MsgspecError, UnicodeDecodeError, RecursionError:
         return None
 
 

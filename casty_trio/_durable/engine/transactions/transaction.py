@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from casty_trio._actors.asks.idempotency_keys import AskKey
 from casty_trio._actors.mailbox.items import MESSAGES_WAITING, MessagesWaiting, StoredItem
@@ -25,7 +25,7 @@ MAX_STARTED: Final = 1_000
 for seconds.
 """
 
-Key: TypeAlias = tuple[str, str]
+Key = tuple[str, str]
 """Kind and id under which the state of an actor is stored."""
 
 

@@ -25,7 +25,7 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Hashable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, TypeAlias
+from typing import Any
 
 import msgspec
 
@@ -48,7 +48,7 @@ from casty_trio._wire.serialization.types.type_inspection import TypeInfo, TypeK
 from casty_trio._wire.serialization.types.type_names import removed_fields_of, wire_name
 from casty_trio.errors import EncodeError
 
-Place: TypeAlias = tuple[Hashable, ...]
+Place = tuple[Hashable, ...]
 
 
 @dataclass(eq=False, slots=True)

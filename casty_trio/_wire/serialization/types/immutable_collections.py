@@ -10,9 +10,7 @@ import sys
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Set as AbstractSet
 from itertools import chain
-from typing import Any, Final, NamedTuple, TypeAlias, TypeVar, cast
-
-T = TypeVar("T")
+from typing import Any, Final, NamedTuple, cast
 
 BITS: Final = 5
 """The number of bits of a hash that select the child of a branch."""
@@ -25,7 +23,7 @@ MAX_LEAF_SIZE: Final = 128
 ABSENT: Final = object()
 """Stands for the value of a key that does not exist."""
 
-_Node: TypeAlias = "dict[Any, Any] | tuple[_Node, ...]"
+type _Node = dict[Any, Any] | tuple[_Node, ...]
 
 
 class Trie:
@@ -85,7 +83,7 @@ def _updated(node: _Node, changes: dict[Any, Any], used_bits: int) -> _Node:
     return tuple(children)
 
 
-class SetSnapshot(AbstractSet[T]):
+class SetSnapshot[T](AbstractSet[T]):
     """An immutable set of the keys of a `Trie`. It has the operators of a ``frozenset``, and compares like one."""
 
     def __init__(self, trie: Trie) -> None:

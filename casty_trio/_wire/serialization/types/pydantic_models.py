@@ -15,7 +15,7 @@ from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from importlib import import_module
-from typing import Annotated, Any, Final, Literal, TypeAlias, get_args, get_origin
+from typing import Annotated, Any, Final, Literal, get_args, get_origin
 
 from casty_trio._wire.serialization.types.encoding_errors import name_of
 from casty_trio._wire.serialization.types.message_types import class_annotation, is_union, union_of
@@ -37,7 +37,7 @@ _STAND_INS: Final[dict[str, Any]] = {
 
 _EMPTY_CONTAINERS: Final[tuple[Any, ...]] = (list, tuple, set, frozenset, dict)
 
-Schema: TypeAlias = dict[str, Any]
+type Schema = dict[str, Any]
 """A node of a core schema: the description from which pydantic builds a validator."""
 
 

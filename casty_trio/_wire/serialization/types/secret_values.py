@@ -9,11 +9,9 @@ value again.
 
 from __future__ import annotations
 
-from typing import Any, Final, Generic, TypeVar, get_args, get_origin
+from typing import Any, Final, get_args, get_origin
 
 import msgspec
-
-T = TypeVar("T")
 
 SECRET_KEY: Final = "$secret"
 
@@ -26,7 +24,7 @@ ENCODED_KEY: Final = msgspec.msgpack.encode(SECRET_KEY)
 _KEY_IN_REPR: Final = repr(ENCODED_KEY)[2:-1]
 
 
-class MarkedSecret(msgspec.Struct, Generic[T], frozen=True, rename={"value": SECRET_KEY}):
+class MarkedSecret[T](msgspec.Struct, frozen=True, rename={"value": SECRET_KEY}):
     """The encoded form of a secret."""
 
     value: T

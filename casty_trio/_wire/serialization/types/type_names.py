@@ -14,7 +14,7 @@ import decimal
 import sys
 from collections.abc import Callable, Sequence
 from pathlib import PurePath
-from typing import Any, TypeVar
+from typing import Any
 from uuid import UUID  # noqa: TID251 - the type, not a source of ids
 
 from casty_trio._base.public_modules import without_private_path
@@ -22,8 +22,6 @@ from casty_trio._base.recurrence import Cron, Every
 from casty_trio._base.refs.ref import ActorRef
 from casty_trio._wire.serialization.types.pydantic_models import generic_origin
 from casty_trio.errors import UnsupportedTypeError
-
-C = TypeVar("C", bound=type)
 
 MAX_NAME_LENGTH = 200
 _ATTRIBUTE = "__casty_wire_name__"
@@ -55,7 +53,9 @@ Upcaster = Callable[[Any], Any]
 """Converts the plain fields of one version of a stored class to those of the next version."""
 
 
-def message(name: str, *, upcasters: Sequence[Upcaster] = (), removed_fields: Sequence[str] = ()) -> Callable[[C], C]:
+def message[C: type](
+    name: str, *, upcasters: Sequence[Upcaster] = (), removed_fields: Sequence[str] = ()
+) -> Callable[[C], C]:
     """Give a class a fixed name on the wire. The name stays the same when you move or rename the class.
 
     Put the decorator above or below ``@dataclass`` or ``@attrs.frozen``. Subclasses do not inherit the name.
@@ -175,7 +175,7 @@ def defined_class(name: str) -> type | None:
 def real_module(module: str) -> str:
     """Return the name under which other processes import a module. For ``__main__``, it is the name of the script."""
     if module not in ("__main__", "__mp_main__"):  # the latter in processes that multiprocessing has spawned
-        return "pathlib" if module == "pathlib._local" else module  # only Python 3.13 has it
+        return module
     main = sys.modules.get(module)
     spec = getattr(main, "__spec__", None)
     if spec is not None:

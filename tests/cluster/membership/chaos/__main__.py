@@ -12,6 +12,7 @@ import argparse
 import sys
 import time
 from collections.abc import Coroutine, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -44,10 +45,8 @@ class Session:
         failed = len(Summary(self.lines).failed)
         while time.monotonic() < self._end and len(Summary(self.lines).failed) - failed < self._failures:
             self._round += 1
-            try:
+            with suppress(TimeUpError):
                 await one_round(self._round, self._run_step, Limits())
-            except* TimeUpError:
-                pass
 
     async def _run_step(self, kind: str, step: Coroutine[Any, Any, Figures]) -> None:
         if time.monotonic() >= self._end:

@@ -157,7 +157,7 @@ class Processes:
         if process is not None and process.stdin is not None:
             try:
                 await process.stdin.send_all(command.encode() + b"\n")
-            except (trio.BrokenResourceError, trio.ClosedResourceError):
+            except trio.BrokenResourceError, trio.ClosedResourceError:
                 return
 
     def signal(self, name: str, number: signal.Signals) -> None:

@@ -1,4 +1,4 @@
-"""Calls from a client to a counter on casty, with ``durable="write"``. It needs Python 3.12.
+"""Calls from a client to a counter on casty, with ``durable="write"``.
 
 python -m tests.tools.bench.programs.calls_casty {sqlite,postgres}
 """

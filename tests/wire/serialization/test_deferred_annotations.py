@@ -1,5 +1,5 @@
-"""Deferred annotations of Python 3.14, with names that only type checkers import."""
-# ruff: noqa: F821, TC004 - the annotations are not evaluated where they stand
+"""Deferred annotations, with names that only type checkers import."""
+
 # mypy: disable-error-code="used-before-def"
 
 from dataclasses import dataclass, field

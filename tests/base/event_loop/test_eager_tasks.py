@@ -1,7 +1,6 @@
-"""L18: with the eager task factory of Python 3.12, ``create_task`` runs a task up to its first wait."""
+"""L18: with the eager task factory of asyncio, ``create_task`` runs a task up to its first wait."""
 
 import asyncio
-import sys
 from dataclasses import dataclass
 from typing import Any
 
@@ -12,7 +11,6 @@ from casty_trio.testing import wait_all_tasks_blocked
 from tests.actors.helpers import Ctx, Get, counter
 from tests.helpers.event_loops import only_on_asyncio
 
-assert sys.version_info >= (3, 12)  # for mypy
 pytestmark = [pytest.mark.anyio, only_on_asyncio]
 
 
