@@ -2,10 +2,14 @@
 
 from dataclasses import dataclass, make_dataclass
 from typing import Any
+from uuid import UUID
 
+import pydantic
 import pytest
 
+from casty_trio import ClusteredActorSystem, Entity
 from casty_trio._wire.serialization.codec import Codec
+from casty_trio.stores import MemoryStore
 from tests.wire.serialization.generated_messages import round_trip
 
 
@@ -46,3 +50,34 @@ def test_alias_works_as_field_and_as_message(alias: Any, values: list[Any]) -> N
 def test_alias_that_contains_itself_has_its_own_fingerprint() -> None:
     first, same, other = (Codec().fingerprint([alias]) for alias in (Nested, Nested, Json))
     assert first == same != other
+
+
+@dataclass(frozen=True)
+class Ok[T]:
+    value: T
+
+
+@dataclass(frozen=True)
+class Failed[E]:
+    error: E
+
+
+class Pair[A, B](pydantic.BaseModel):
+    first: A
+    second: B
+
+
+type Result[T, E] = Failed[E] | Ok[T]
+type Reversed[A, B] = Pair[B, A]
+
+
+async def test_alias_may_use_its_parameters_in_another_order() -> None:
+    key = UUID(int=1)
+
+    class Keys(Entity[None]):
+        async def read(self) -> tuple[Result[UUID, str], Reversed[str, UUID]]:
+            return Ok(key), Pair[UUID, str](first=key, second="a")
+
+    async with ClusteredActorSystem("shop", store=MemoryStore()) as system:
+        system.serve(Keys)
+        assert await system.entity(Keys, "a").read() == (Ok(key), Pair[UUID, str](first=key, second="a"))
