@@ -11,7 +11,7 @@ import msgspec
 import pydantic
 import pytest
 
-from casty_trio import ActorRef, ActorSystem, Behavior, Behaviors
+from casty_trio import ActorRef, ActorSystem, Behavior, Behaviors, ClusteredActorSystem, Workflow
 from casty_trio._wire.serialization.codec import Codec
 from casty_trio._wire.serialization.types.message_types import factory_message_types, handler_message_types
 from casty_trio.errors import UnsupportedTypeError
@@ -139,3 +139,16 @@ async def test_durable_handler_may_have_a_context_for_checkers() -> None:
             behavior = Behaviors.durable_state(initial_state=Leaf(0), on_command=on_command, entity_id="a")
             states.append(await system.ask(system.spawn(behavior), lambda reply_to: reply_to))
     assert states == [Leaf(0), Tree([])]
+
+
+async def test_filter_of_a_receive_may_name_a_field_beside_types_for_checkers() -> None:
+    class Forest(Workflow[None, Tree]):
+        async def run(self, _: None) -> Tree:
+            return await self.ctx.receive(Tree, where={"children": []})
+
+    async with ClusteredActorSystem("shop", store=MemoryStore()) as system:
+        system.serve(Forest)
+        handle = system.workflow(Forest, "a")
+        await handle.start()
+        await handle.send(Tree([], Leaf(1)))
+        assert await handle.result() == Tree([], Leaf(1))
