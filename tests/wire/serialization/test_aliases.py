@@ -81,3 +81,17 @@ async def test_alias_may_use_its_parameters_in_another_order() -> None:
     async with ClusteredActorSystem("shop", store=MemoryStore()) as system:
         system.serve(Keys)
         assert await system.entity(Keys, "a").read() == (Ok(key), Pair[UUID, str](first=key, second="a"))
+
+
+type Index[K, V] = dict[V, K]
+
+
+@pytest.mark.parametrize("annotation", [Index[UUID, str], Index[UUID, str] | None, list[Index[UUID, str]]])
+async def test_alias_whose_arguments_msgspec_would_swap_is_refused(annotation: Any) -> None:
+    class Keys(Entity[None]):
+        async def read(self) -> annotation: ...
+
+    async with ClusteredActorSystem("shop", store=MemoryStore()) as system:
+        for _ in range(2):
+            with pytest.raises(TypeError, match="in the order in which Index first uses them"):
+                system.serve(Keys)
