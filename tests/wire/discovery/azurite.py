@@ -34,7 +34,7 @@ def azure_tables(port: int | None = None) -> Generator[str]:
     with subprocess.Popen([program, *options], stdout=subprocess.PIPE) as server:
         assert server.stdout is not None
         try:
-            while b"successfully started" not in server.stdout.readline():
+            while b"successfully listens" not in server.stdout.readline():
                 assert server.poll() is None, "Azurite has ended"
             yield connection_string_of(port)
         finally:
