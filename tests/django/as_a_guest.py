@@ -2,7 +2,7 @@
 
 import os
 from datetime import timedelta
-from importlib import import_module, invalidate_caches
+from importlib import invalidate_caches
 from pathlib import Path
 from unittest.mock import patch
 
@@ -13,38 +13,45 @@ from django.core.management import CommandError, call_command
 from django.core.management.sql import emit_post_migrate_signal
 from django.db import connection
 from django.db.models.signals import post_migrate
+from django.tasks.exceptions import TaskException, TaskResultDoesNotExist
 from django.test import override_settings
 
 from casty_trio.django import outbox, store
 from casty_trio.errors import SettingsError
 from tests.django.shop.jobs import Approval
-from tests.django.shop.tasks import TASKS, echo
-from tests.django.with_real_nodes import DoesNotExist, node, wait_for
+from tests.django.shop.tasks import echo
+from tests.django.with_real_nodes import node, wait_for
 
-DECLARATION = f"from {TASKS} import task\n@task\ndef work(): ..."
+DECLARATION = "from django.tasks import task\n@task\ndef work(): ..."
 
 MODULES = {
     "script": ("raise SystemExit", False),
-    "mysite.script": (f"from {TASKS} import task\ndef work(): ...", False),
+    "mysite.script": ("from django.tasks import task\ndef work(): ...", False),
     "tools.script": ("", False),
     "tools.__main__": (DECLARATION, False),
     "other_name": (DECLARATION.replace("work", "other"), False),
-    "fabfile": (DECLARATION.replace(TASKS, "fabric"), False),
+    "fabfile": (DECLARATION.replace("django.tasks", "fabric"), False),
     "broken": ("def", False),
     "user": ("from tests.django.shop.tasks import echo as work", False),
-    "cycle": (DECLARATION.replace(TASKS, "cycle"), False),
+    "cycle": (DECLARATION.replace("django.tasks", "cycle"), False),
     "mysite.mails": (DECLARATION, True),
     "tools.namespace.mails": (DECLARATION, True),
-    "renamed": (f"from {TASKS} import task as later\n@later(priority=1)\nasync def work(): ...", True),
-    "dotted": (f"import {TASKS}\n@{TASKS}.task\ndef work(): ...", True),
-    "from_base": (DECLARATION.replace(TASKS, f"{TASKS}.base"), True),
+    "renamed": ("from django.tasks import task as later\n@later(priority=1)\nasync def work(): ...", True),
+    "dotted": ("import django.tasks\n@django.tasks.task\ndef work(): ...", True),
+    "from_base": (DECLARATION.replace("django.tasks", "django.tasks.base"), True),
     "star": (DECLARATION.replace("import task", "import *"), True),
-    "mysite.reexported": (DECLARATION.replace(TASKS, ".mails"), True),
-    "fallback": (f"try: from {TASKS} import task\nexcept ImportError: from old import task\n@task\ndef work(): ...", True),
-    "conditional": (f"from {TASKS} import task\nif True:\n  @task\n  def work(): ...", True),
-    "called": (f"from {TASKS} import task\ndef work(): ...\nwork = task(priority=1)(work)", True),
-    "preset": (f"from {TASKS} import task\nurgent = task(priority=1)\n@urgent\ndef work(): ...", True),
-    "wrapper": (f"from {TASKS} import task\ndef urgent(function): return task(function)\n@urgent\ndef work(): ...", True),
+    "mysite.reexported": (DECLARATION.replace("django.tasks", ".mails"), True),
+    "fallback": (
+        "try: from django.tasks import task\nexcept ImportError: from old import task\n@task\ndef work(): ...",
+        True,
+    ),
+    "conditional": ("from django.tasks import task\nif True:\n  @task\n  def work(): ...", True),
+    "called": ("from django.tasks import task\ndef work(): ...\nwork = task(priority=1)(work)", True),
+    "preset": ("from django.tasks import task\nurgent = task(priority=1)\n@urgent\ndef work(): ...", True),
+    "wrapper": (
+        "from django.tasks import task\ndef urgent(function): return task(function)\n@urgent\ndef work(): ...",
+        True,
+    ),
     "wrapped": ("from wrapper import urgent\n@urgent\ndef work(): ...", True),
 }
 """The source of each module, and whether a row that names its ``work`` may import it."""
@@ -68,7 +75,7 @@ def rows_name_modules() -> None:
         if is_task:
             assert echo.get_backend().get_result(result.id).task.module_path == f"{module}.work"
         else:
-            with pytest.raises(import_module(f"{TASKS}.exceptions").TaskException, match="cannot import"):
+            with pytest.raises(TaskException, match="cannot import"):
                 result.refresh()
             assert not Path("imported").exists(), module
 
@@ -94,7 +101,7 @@ def database_is_flushed() -> None:
     post_migrate.connect(lambda **_: new.append(echo.enqueue()), weak=False)
     call_command("flush", interactive=False)
     for old in (delayed, finished, in_outbox):
-        with pytest.raises(DoesNotExist):
+        with pytest.raises(TaskResultDoesNotExist):
             old.refresh()
     wait_for("READY", new[0])
     assert Permission.objects.exists()

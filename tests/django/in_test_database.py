@@ -6,7 +6,6 @@
 
 import sys
 from datetime import timedelta
-from importlib import import_module
 from typing import Any
 from unittest.mock import Mock, call, patch
 
@@ -15,6 +14,8 @@ from django.conf import settings
 from django.contrib.auth.models import Group
 from django.core.checks import run_checks
 from django.db import IntegrityError, connection, transaction
+from django.tasks import signals, task, task_backends
+from django.tasks.exceptions import TaskException, TaskResultDoesNotExist, TaskResultMismatch
 from django.test import TestCase, TransactionTestCase
 from django.utils import timezone, translation
 from freezegun import freeze_time
@@ -25,7 +26,6 @@ from casty_trio.errors import EncodeError, UsageError
 from tests.django import elsewhere
 from tests.django.shop.jobs import Approval, add_group, rename_groups
 from tests.django.shop.tasks import (
-    TASKS,
     count,
     create,
     echo,
@@ -34,13 +34,8 @@ from tests.django.shop.tasks import (
     repeat_hourly,
     succeed_at,
     switch_language,
-    task,
     work_slowly,
 )
-
-errors = import_module(f"{TASKS}.exceptions")
-signals = import_module(f"{TASKS}.signals")
-backends = import_module(TASKS).task_backends
 
 
 def names() -> list[str]:
@@ -61,7 +56,7 @@ class Results(TestCase):
     def test_enqueued_task_is_ready(self) -> None:
         chosen = echo.using(priority=7, queue_name="mail", run_after=timezone.now())
         result = chosen.enqueue(1, a=2)
-        self.assertEqual(backends["default"].get_result(result.id), result)
+        self.assertEqual(task_backends["default"].get_result(result.id), result)
         self.assertEqual((result.status, result.task, result.args, result.kwargs), ("READY", chosen, [1], {"a": 2}))
         self.assertEqual((result.attempts, result.started_at, result.finished_at, result.errors), (0, None, None, []))
         self.assertLess(len(result.id), 64)
@@ -103,7 +98,7 @@ class Results(TestCase):
         result = elsewhere.hidden_task.enqueue()
         with patch.dict(vars(elsewhere)):
             del vars(elsewhere)["hidden_task"]
-            self.assertRaisesRegex(errors.TaskException, "old_name = new_name", result.refresh)
+            self.assertRaisesRegex(TaskException, "old_name = new_name", result.refresh)
             vars(elsewhere)["hidden_task"] = echo
             self.assertEqual(after_run(result).return_value, [[], {}])
 
@@ -113,10 +108,10 @@ class Results(TestCase):
 
     def test_other_ids_do_not_exist(self) -> None:
         for other in ("", "a\0", 17, succeed_at.enqueue(1).id, outbox.job(add_group).start_sync(connection, "a")):
-            self.assertRaises(errors.TaskResultDoesNotExist, echo.get_result, other)
+            self.assertRaises(TaskResultDoesNotExist, echo.get_result, other)
 
     def test_result_of_another_task_is_a_mismatch(self) -> None:
-        self.assertRaises(errors.TaskResultMismatch, count.get_result, echo.enqueue().id)
+        self.assertRaises(TaskResultMismatch, count.get_result, echo.enqueue().id)
 
     async def test_async_forms_work(self) -> None:
         await Group.objects.acreate(name="uncommitted")
@@ -184,8 +179,8 @@ class Enqueueing(TestCase):
         self.assertRaisesRegex(TypeError, "types of JSON", echo.enqueue, timezone.now())
         self.assertRaisesRegex(TypeError, "primary key", echo.enqueue, group=Group())
         self.assertRaisesRegex(TypeError, "create.*missing", create.enqueue)
-        self.assertRaisesRegex(errors.TaskException, "Queue", echo.using, queue_name="typo")
-        self.assertRaisesRegex(errors.TaskException, "cannot import", task()(names).enqueue)
+        self.assertRaisesRegex(TaskException, "Queue", echo.using, queue_name="typo")
+        self.assertRaisesRegex(TaskException, "cannot import", task()(names).enqueue)
 
     def test_savepoint_rolls_back_only_its_own_task(self) -> None:
         create.enqueue("kept")
@@ -194,7 +189,7 @@ class Enqueueing(TestCase):
             transaction.set_rollback(True)
         run_enqueued()
         self.assertEqual(names(), ["kept"])
-        self.assertRaises(errors.TaskResultDoesNotExist, lost.refresh)
+        self.assertRaises(TaskResultDoesNotExist, lost.refresh)
 
     def test_higher_priority_runs_first(self) -> None:
         for priority in (0, -100, 100):

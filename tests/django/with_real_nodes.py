@@ -7,7 +7,6 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import timedelta
-from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +16,8 @@ import pytest
 from django.contrib.auth.models import Group
 from django.core.management import call_command
 from django.db import connection, transaction
+from django.tasks.exceptions import TaskResultDoesNotExist
+from django.tasks.signals import task_finished
 
 from casty_trio import ClusteredActorSystem, SyncClient
 from casty_trio.django import outbox, store
@@ -24,10 +25,9 @@ from casty_trio.django.testing import run_enqueued
 from casty_trio.errors import UsageError
 from tests.django.elsewhere import hidden_task
 from tests.django.shop.jobs import add_group, rename_groups
-from tests.django.shop.tasks import TASKS, count, create, echo, fail, hang_once
+from tests.django.shop.tasks import count, create, echo, fail, hang_once
 
 PATIENCE = 60.0
-DoesNotExist = import_module(f"{TASKS}.exceptions").TaskResultDoesNotExist
 
 
 @contextmanager
@@ -55,12 +55,12 @@ def wait_for(status: str, result: Any) -> Any:
 def work_is_enqueued_before_the_first_node() -> None:
     call_command("migrate", "auth", verbosity=0)
     with transaction.atomic():
-        with pytest.raises(DoesNotExist):
+        with pytest.raises(TaskResultDoesNotExist):
             echo.get_result("1")
         lost = wait_for("READY", create.enqueue("lost"))
         outbox.job(add_group).start_sync(connection, "lost job")
         transaction.set_rollback(True)
-    with pytest.raises(DoesNotExist):
+    with pytest.raises(TaskResultDoesNotExist):
         lost.refresh()
     with transaction.atomic():
         results = [create.enqueue("kept"), count.enqueue(), hidden_task.enqueue()]
@@ -126,7 +126,7 @@ def record_ends(_: ClusteredActorSystem) -> None:
         errors = [each.exception_class.__name__ for each in task_result.errors]
         Group.objects.create(name=" ".join([task_result.id, task_result.status, *errors]))
 
-    import_module(f"{TASKS}.signals").task_finished.connect(record, weak=False)
+    task_finished.connect(record, weak=False)
 
 
 def node_is_killed() -> None:

@@ -3,23 +3,16 @@
 import sys
 import threading
 import time
-from collections.abc import Callable
 from datetime import timedelta
 from functools import partial
-from importlib import import_module
 from typing import Any
 
 from django.contrib.auth.models import Group
 from django.db import transaction
+from django.tasks import task
 from django.utils import timezone, translation
 
 from casty_trio import RetryAfter
-
-TASKS = "django.tasks"
-
-
-def task(**options: object) -> Callable[[Callable[..., object]], Any]:
-    return partial(import_module(TASKS).task, **options)
 
 
 @task()
