@@ -69,29 +69,57 @@ class Pair[A, B](pydantic.BaseModel):
 
 type Result[T, E] = Failed[E] | Ok[T]
 type Reversed[A, B] = Pair[B, A]
-
-
-async def test_alias_may_use_its_parameters_in_another_order() -> None:
-    key = UUID(int=1)
-
-    class Keys(Entity[None]):
-        async def read(self) -> tuple[Result[UUID, str], Reversed[str, UUID]]:
-            return Ok(key), Pair[UUID, str](first=key, second="a")
-
-    async with ClusteredActorSystem("shop", store=MemoryStore()) as system:
-        system.serve(Keys)
-        assert await system.entity(Keys, "a").read() == (Ok(key), Pair[UUID, str](first=key, second="a"))
-
-
 type Index[K, V] = dict[V, K]
+type Tree[K, V] = V | dict[K, Tree[K, V]]
+type Reply[T, E] = Pair[T, T] | Failed[E]
+type Ordered[T, E] = Ok[T] | Failed[E]
+type Both[A, B] = Pair[A, B]
 
 
-@pytest.mark.parametrize("annotation", [Index[UUID, str], Index[UUID, str] | None, list[Index[UUID, str]]])
-async def test_alias_whose_arguments_msgspec_would_swap_is_refused(annotation: Any) -> None:
+def returning(annotation: Any, value: Any = None) -> Any:
     class Keys(Entity[None]):
-        async def read(self) -> annotation: ...
+        async def read(self) -> annotation:
+            return value
 
+    return Keys
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        (Ordered[UUID, str], Ok(UUID(int=1))),
+        (Both[UUID, str], Pair[UUID, str](first=UUID(int=1), second="a")),
+        (Result[UUID, UUID], Ok(UUID(int=1))),
+    ],
+)
+async def test_alias_binds_its_arguments(annotation: Any, value: Any) -> None:
+    keys = returning(annotation, value)
+    async with ClusteredActorSystem("shop", store=MemoryStore()) as system:
+        system.serve(keys)
+        assert await system.entity(keys, "a").read() == value
+
+
+@pytest.mark.parametrize(
+    "annotation",
+    [
+        Index[UUID, str],
+        Index[UUID, str] | None,
+        list[Index[UUID, str]],
+        Index[str, Any],
+        Result[Any, str],
+        Reversed[str, UUID],
+        Tree[str, int],
+    ],
+)
+async def test_alias_that_uses_its_parameters_in_another_order_is_refused(annotation: Any) -> None:
     async with ClusteredActorSystem("shop", store=MemoryStore()) as system:
         for _ in range(2):
-            with pytest.raises(TypeError, match="in the order in which Index first uses them"):
-                system.serve(Keys)
+            with pytest.raises(TypeError, match="Declare them in the order of their first use"):
+                system.serve(returning(annotation))
+
+
+async def test_alias_with_a_parameter_that_only_a_nested_model_uses_is_refused() -> None:
+    """Python finds no parameter in such a model, which would therefore accept any value."""
+    async with ClusteredActorSystem("shop", store=MemoryStore()) as system:
+        with pytest.raises(TypeError, match="Reply cannot be bound: write the type without the alias"):
+            system.serve(returning(Reply[UUID, str]))
