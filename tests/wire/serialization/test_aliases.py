@@ -7,8 +7,9 @@ from uuid import UUID
 import pydantic
 import pytest
 
-from casty_trio import ClusteredActorSystem, Entity
+from casty_trio import ApplicationError, ClusteredActorSystem, Entity
 from casty_trio._wire.serialization.codec import Codec
+from casty_trio.errors import ActorFailedError
 from casty_trio.stores import MemoryStore
 from tests.wire.serialization.generated_messages import round_trip
 
@@ -90,6 +91,7 @@ def returning(annotation: Any, value: Any = None) -> Any:
         (Ordered[UUID, str], Ok(UUID(int=1))),
         (Both[UUID, str], Pair[UUID, str](first=UUID(int=1), second="a")),
         (Result[UUID, UUID], Ok(UUID(int=1))),
+        (Both[int, None], Pair[int, None](first=1, second=None)),
     ],
 )
 async def test_alias_binds_its_arguments(annotation: Any, value: Any) -> None:
@@ -123,3 +125,21 @@ async def test_alias_with_a_parameter_that_only_a_nested_model_uses_is_refused()
     async with ClusteredActorSystem("shop", store=MemoryStore()) as system:
         with pytest.raises(TypeError, match="Reply cannot be bound: write the type without the alias"):
             system.serve(returning(Reply[UUID, str]))
+
+
+class SoldOutError(ApplicationError):
+    result: Result[int, str | int]
+
+
+async def test_alias_in_an_attribute_of_an_error_is_refused_and_not_taken_for_any(caplog: pytest.LogCaptureFixture) -> None:
+    class Stock(Entity[None]):
+        async def take(self) -> None:
+            error = SoldOutError("sold out")
+            error.result = Ok(1)
+            raise error
+
+    async with ClusteredActorSystem("shop", store=MemoryStore()) as system:
+        system.serve(Stock)
+        with pytest.raises(ActorFailedError):
+            await system.entity(Stock, "a").take()
+    assert "Declare them in the order of their first use" in caplog.text
