@@ -30,11 +30,15 @@ def release() -> str:
     return os.environ["UPGRADE_RELEASE"]
 
 
-async def handle(token: str) -> str:
-    await anyio.sleep(WORK)
+def record(token: str) -> None:
     # The processes share the file. Each line is a single write at its end, so lines do not mix.
     with Path(os.environ["UPGRADE_FOLDER"], LEDGER).open("ab", buffering=0) as ledger:
         ledger.write(f"{token}\n".encode())
+
+
+async def handle(token: str) -> str:
+    await anyio.sleep(WORK)
+    record(token)
     return release()
 
 

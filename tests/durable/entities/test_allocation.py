@@ -6,14 +6,14 @@ from typing import Any
 import pytest
 
 from casty_trio import Entity
-from casty_trio.cluster import RendezvousHash
+from casty_trio.cluster import ExplicitShards, RendezvousHash
 from casty_trio.errors import SettingsError
 from casty_trio.stores import MemoryStore
 from casty_trio.testing import Simulation
 from tests.cluster.membership.simulated_clusters import cluster, run
 
 
-class Cart(Entity[int], allocation=RendezvousHash()):
+class Cart(Entity[int], num_shards=4, allocation=ExplicitShards(dict.fromkeys(range(4), "n2"))):
     def __init__(self, node: str) -> None:
         self.node = node
 
@@ -27,7 +27,7 @@ class GiftCart(Cart):
 
 
 @pytest.mark.parametrize("cls", [Cart, GiftCart], ids=["own", "inherited"])
-def test_node_that_joins_gets_a_share_of_few_entities_with_their_states(cls: type[Cart]) -> None:
+def test_strategy_of_the_class_moves_its_entities_with_their_states(cls: type[Cart]) -> None:
     """S4."""
     ids = [f"cart-{number}" for number in range(20)]
 
@@ -41,8 +41,7 @@ def test_node_that_joins_gets_a_share_of_few_entities_with_their_states(cls: typ
             nodes.start("n2")
             await first.wait_for(2)
             results = Counter([await first.entity(cls, each).add() for each in ids])
-            assert results.keys() == {("n1", 2), ("n2", 2)}
-            assert min(results.values()) >= len(ids) / 4
+            assert results == {("n2", 2): len(ids)}
 
     run(scenario)
 
