@@ -1,7 +1,7 @@
 """K1, R4: repeated calls keep their order, and a call that crashes its nodes ends."""
 
 from collections.abc import AsyncIterator, Callable
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import Any
 
 import anyio
@@ -19,7 +19,7 @@ from casty_trio import (
     idempotent,
     reentrant,
 )
-from casty_trio.errors import AskTimeoutError, OutcomeUnknownError
+from casty_trio.errors import AskError, AskTimeoutError, OutcomeUnknownError
 from casty_trio.stores import MemoryStore
 from casty_trio.testing import Conditions, Simulation
 from tests.cluster.membership.simulated_clusters import NAME, cluster, run
@@ -162,6 +162,40 @@ def test_cancelled_repetition_does_not_hold_up_later_tells(caller: str) -> None:
             for value in range(3):
                 system.tell(dimmer.set, value)
             await anyio.sleep(2)
+
+    run(scenario)
+    assert values == [0, 1, 2]
+
+
+async def wait_in_vain(dimmer: Dimmer) -> None:
+    with suppress(AskError):
+        await dimmer.wait_for_bell()
+
+
+@pytest.mark.parametrize("end", ["leave", "stop"])
+def test_tells_behind_a_repetition_outlast_the_end_of_their_route(end: str) -> None:
+    values = list[int]()
+    types = dict[str, Any]()
+
+    def host(system: ClusteredActorSystem) -> None:
+        types[system.node_id] = system.spawn(Behaviors.sharded(Behaviors.of(Dimmer, values), role="host"))
+
+    async def scenario(sim: Simulation) -> None:
+        async with cluster(sim, on_start=host) as nodes, anyio.create_task_group() as calls:
+            await nodes.form("n1", roles={"host"})
+            nodes.start("n2")
+            await nodes.wait_formed("n1", "n2")
+            system = nodes.systems["n2"]
+            dimmer = system.proxy(Dimmer, "d")
+            calls.start_soon(wait_in_vain, dimmer)
+            await anyio.sleep(4)
+            sim.network.cut("n2", "n1")
+            await anyio.sleep(0.03)
+            for value in range(3):
+                system.tell(dimmer.set, value)
+            await (system.leave() if end == "leave" else system.stop(types["n2"]))
+            await anyio.sleep(2)
+            calls.cancel_scope.cancel()
 
     run(scenario)
     assert values == [0, 1, 2]

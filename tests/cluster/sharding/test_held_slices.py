@@ -91,3 +91,29 @@ def test_last_node_handles_the_tells_that_it_is_releasing_when_it_stops() -> Non
     lines, held = release("n2", 0, leaves=True)
     assert held
     assert len(lines) == HELD + 1
+
+
+def test_last_node_handles_the_tells_that_it_is_releasing_when_it_leaves() -> None:
+    lines = list[int]()
+
+    def host(system: ClusteredActorSystem) -> None:
+        system.spawn(Behaviors.sharded(Behaviors.of(Journal, lines), num_shards=1))
+
+    async def scenario(sim: Simulation) -> None:
+        async with cluster(sim, on_start=host) as nodes:
+            await nodes.form("n1")
+            await nodes.systems["n1"].proxy(Journal, "j").write(0)
+            nodes.start("n2")
+            await nodes.wait_formed("n1", "n2")
+            last = nodes.systems["n2"]
+            sim.host("n1").crash(reset=True)
+            await anyio.sleep(1)
+            for line in range(1, 5 * HELD):
+                last.tell(last.proxy(Journal, "j").write, line)
+            async with last.events(ShardHomeChanged) as changes:
+                last.down("n1")
+                await anext(changes)
+            await last.leave()
+
+    run(scenario)
+    assert lines == list(range(5 * HELD))
