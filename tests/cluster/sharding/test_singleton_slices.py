@@ -12,6 +12,11 @@ from tests.helpers.internals import services_of
 HELD = 2_000
 
 
+class Pages(Journal):
+    async def add(self, page: bytes) -> None:
+        await self.write(len(page))
+
+
 def release(sender_name, lines_per_turn=0):
     """Let a node hold tells while the journal moves from n1 to n2, and tell more while it releases them.
 
@@ -55,6 +60,24 @@ def release(sender_name, lines_per_turn=0):
 def test_held_tells_leave_in_slices_ahead_of_newer_ones(sender):
     """S12."""
     assert 2 <= release(sender, lines_per_turn=50) < 20
+
+
+def test_next_host_starts_as_soon_as_it_has_a_long_queue():
+    """The removal of the old host must not overtake its release, which travels behind the queue."""
+    lines = []
+
+    async def scenario(sim):
+        async with cluster(sim, on_start=lambda node: node.spawn(Behaviors.singleton(Behaviors.of(Pages, lines)))) as nodes:
+            await nodes.form("n1", "n2")
+            await nodes.systems["n1"].proxy(Pages).write(0)
+            sim.host("n1").terminate()
+            await anyio.sleep(1)
+            for _ in range(100):
+                nodes.systems["n1"].tell(nodes.systems["n1"].proxy(Pages).add, bytes(100_000))
+            await anyio.sleep(2.5)
+            assert len(lines) == 101
+
+    run(scenario)
 
 
 @pytest.mark.anyio
