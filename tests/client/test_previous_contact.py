@@ -91,6 +91,8 @@ async def stop_contact(sim: Simulation) -> None:
 
 
 def test_slow_call_gets_its_reply_and_holds_up_no_other_message() -> None:
+    """K5."""
+
     async def program(sim: Simulation, client: ClusterClient, tasks: trio.Nursery) -> None:
         async def send_others() -> None:
             await stop_contact(sim)

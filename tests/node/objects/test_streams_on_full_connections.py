@@ -87,6 +87,8 @@ async def test_client_reads_thirty_streams_of_large_items_with_default_settings(
 
 
 def test_small_stream_takes_turns_with_bulk_streams() -> None:
+    """L29."""
+
     async def program(reader: Reader, files: Files) -> None:
         async with anyio.create_task_group() as tasks:
             for _ in range(14):
@@ -123,7 +125,7 @@ def test_streams_fail_if_their_waiting_items_exceed_eight_queues() -> None:
 
 
 def test_buffered_streams_slow_down_on_a_congested_connection() -> None:
-    """Their windows together are larger than the room for waiting items."""
+    """L29: their windows together are larger than the room for waiting items."""
 
     async def program(reader: Reader, files: Files) -> None:
         results = await outcomes(*(read(reader, files.buffered, 8, 10_000) for _ in range(60)))
