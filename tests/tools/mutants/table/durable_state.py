@@ -155,7 +155,7 @@ MUTANTS = [
         "D8-back-off",
         "a message that fails is set aside after seconds",
         "durable/entities/test_back_off.py::test_failing_message_is_tried_for_about_an_hour_with_growing_delays",
-        ("ActorInbox.failed", "stored.failures < len(RETRY_DELAYS)", "stored.failures < 4"),
+        ("record_failure", "stored.failures < len(RETRY_DELAYS)", "stored.failures < 4"),
     ),
     mutant(
         "D8-sender",
@@ -343,5 +343,23 @@ MUTANTS = [
         "a value expires while it is in use",
         "durable/engine/test_kept_expiry.py::test_each_call_postpones_the_expiry",
         ("Keeper.release", "self.row.on_used()", "pass"),
+    ),
+    mutant(
+        "D18-object",
+        "an object keeps using its expired value",
+        "durable/engine/test_kept_expiry.py::test_expiry_replaces_the_object",
+        ("Keeper._expire", "self._cell.policy.on_value_expired()", "pass"),
+    ),
+    mutant(
+        "D19",
+        "a kept timer leaves the store before its method has returned",
+        "durable/engine/test_kept_timers.py::test_crash_before_the_save_repeats_the_method",
+        ("KeptTimers._start_call", "return True", "return self.end_call(item.message, None) or True"),
+    ),
+    mutant(
+        "D19-poison",
+        "a kept timer kills one node after the other",
+        "durable/engine/test_kept_timers.py::test_timer_that_kills_its_process_is_set_aside",
+        ("KeptTimers._start_due", "await self._record_suspects(due)", "pass"),
     ),
 ]

@@ -1,0 +1,124 @@
+"""Actors with a `kept` value on two simulated nodes: their tasks in a deploy, and a node that loses the store."""
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import pytest
+import trio
+
+from casty_trio import Actor, Behaviors, ClusterClient, ClusteredActorSystem, kept
+from casty_trio.stores import MemoryStore
+from casty_trio.testing import Simulation, simulate
+
+
+class Room(Actor):
+    lines = kept(list[str], save_every=60)
+
+    async def post(self, text: str) -> list[str]:
+        self.lines.append(text)
+        return self.lines
+
+    async def ask(self, text: str, seconds: float) -> None:
+        self.ctx.start_soon(self._answer, text, seconds)
+
+    async def remind(self, seconds: float) -> None:
+        self.ctx.schedule_kept("reminder", seconds, self.post, "reminder")
+
+    async def _answer(self, text: str, seconds: float) -> None:
+        await trio.sleep(seconds)
+        self.lines.append(text)
+
+
+@asynccontextmanager
+async def cluster(sim: Simulation, behavior) -> AsyncIterator:
+    """Yield a client of the node "old", and a function that starts the node "new"."""
+    store = MemoryStore()
+
+    async def program(env, name):
+        async with ClusteredActorSystem("chat", name, env=env, store=store) as node:
+            ref = node.spawn(behavior)
+            if behavior is SINGLETON:
+                node.client_receptionist().register_service(ref)
+            await sim.host(name).wait_terminated()
+
+    async with trio.open_nursery() as nodes:
+        nodes.start_soon(sim.host("old").run, program)
+        await trio.sleep(3)
+        async with ClusterClient(system_name="chat", store=store, env=sim.env("gateway")) as client:
+            yield client, lambda: nodes.start_soon(sim.host("new").run, program)
+        nodes.cancel_scope.cancel()
+
+
+SHARDED = Behaviors.sharded(Room, num_shards=1)
+SINGLETON = Behaviors.singleton(Room)
+
+
+@pytest.mark.parametrize("behavior", [SHARDED], ids=["sharded"])
+def test_leave_waits_for_a_task_and_holds_only_calls_that_start_another(behavior):
+    """S2."""
+
+    async def scenario(sim):
+        async with cluster(sim, behavior) as (client, join):
+            room = client.proxy(Room) if behavior is SINGLETON else client.proxy(Room, "lobby")
+            await room.post("first")
+            join()
+            await trio.sleep(5)
+            await room.ask("answer", 8)
+            await room.remind(3)
+            sim.host("old").terminate()
+
+            for _ in range(2):
+                await trio.sleep(2.5)
+                with trio.fail_after(1):
+                    await room.post("quick")
+            await room.ask("second answer", 12)
+            await trio.sleep(13)
+            return await room.post("last")
+
+    assert simulate(scenario, seed=1).value == ["first", "quick", "reminder", "quick", "answer", "second answer", "last"]
+
+
+def test_join_holds_no_call_for_an_older_task():
+    """S2."""
+
+    async def scenario(sim):
+        async with cluster(sim, Behaviors.sharded(Room, num_shards=4)) as (client, join):
+            rooms = [client.proxy(Room, str(number)) for number in range(12)]
+            for room in rooms:
+                await room.ask("answer", 100)
+            join()
+            for _ in range(5):
+                await trio.sleep(2.5)
+                with trio.fail_after(2):
+                    for room in rooms:
+                        await room.post("hello")
+
+    simulate(scenario, seed=1)
+
+
+def test_remembered_actor_keeps_its_changes_when_its_node_loses_the_store():
+    """D17."""
+
+    async def scenario(sim):
+        async with cluster(sim, Behaviors.sharded(Room, num_shards=1, remember_entities=True)) as (client, join):
+            room = client.proxy(Room, "lobby")
+            await room.post("first")
+            join()
+            await trio.sleep(5)
+            end_outage = sim.host("old").lose_store()
+            await trio.sleep(45)
+            end_outage()
+            return await room.post("second")
+
+    assert simulate(scenario, seed=1).value == ["first", "second"]
+
+
+def test_client_finds_kept_values():
+    async def scenario(sim):
+        async with cluster(sim, SHARDED) as (client, _):
+            await client.proxy(Room, "acme/lobby").post("hello")
+            await client.proxy(Room, "acme/lobby").remind(0)
+            await trio.sleep(1)
+            return [each async for each in client.find(Room, prefix="acme/")]
+
+    assert simulate(scenario, seed=1).value == [("acme/lobby", ["hello", "reminder"])]
