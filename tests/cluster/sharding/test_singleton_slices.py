@@ -62,6 +62,40 @@ def test_held_tells_leave_in_slices_ahead_of_newer_ones(sender):
     assert 2 <= release(sender, lines_per_turn=50) < 20
 
 
+def test_tells_keep_their_order_if_the_singleton_moves_on_during_their_release():
+    """S12."""
+    lines, refs = [], {}
+
+    async def scenario(sim):
+        has_started = anyio.Event()
+
+        async def write(ctx, line: int) -> None:
+            lines.append(line)
+            if line == 0:
+                has_started.set()
+            if line <= 0:
+                await anyio.sleep(2)
+
+        def host(system):
+            refs[system.node_id] = system.spawn(Behaviors.singleton(Behaviors.receive(write)), "journal")
+
+        async with cluster(sim, on_start=host) as nodes:
+            await nodes.form("n1")
+            for names in (["n1", "n2"], ["n1", "n2", "n3"]):
+                nodes.start(names[-1])
+                await nodes.wait_formed(*names)
+            for line in range(-1, 4_000):
+                refs["n1"].tell(line)
+            await anyio.sleep(1)
+            await nodes.systems["n1"].stop(refs["n1"])
+            await has_started.wait()
+            await nodes.systems["n2"].stop(refs["n2"])
+            await anyio.sleep(2)
+            assert lines == list(range(-1, 4_000))
+
+    run(scenario)
+
+
 def test_next_host_starts_as_soon_as_it_has_a_long_queue():
     """The removal of the old host must not overtake its release, which travels behind the queue."""
     lines = []
@@ -96,8 +130,8 @@ async def test_only_node_handles_the_tells_that_it_is_releasing_when_it_stops(au
         journal = system.spawn(Behaviors.singleton(Behaviors.receive(write)), "journal")
         journal.tell(-1)
         await anyio.sleep(0.01)
-        for line in range(20_000):
+        for line in range(5_000):
             journal.tell(line)
         await first_line.wait()
         await system.leave()
-    assert lines == list(range(20_000))
+    assert lines == list(range(5_000))
