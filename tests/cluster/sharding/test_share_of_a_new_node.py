@@ -86,6 +86,8 @@ def test_new_node_takes_no_plain_actor_while_unused_shards_can_move():
 
 
 def test_rolling_deploy_leaves_no_node_idle():
+    """S4."""
+
     async def scenario(sim):
         async with nodes_with(sim, Kept) as nodes:
             for name in ("n1", "n2", "n3"):
