@@ -53,7 +53,7 @@ SHARDED = Behaviors.sharded(Room, num_shards=1)
 SINGLETON = Behaviors.singleton(Room)
 
 
-@pytest.mark.parametrize("behavior", [SHARDED], ids=["sharded"])
+@pytest.mark.parametrize("behavior", [SHARDED, SINGLETON], ids=["sharded", "singleton"])
 def test_leave_waits_for_a_task_and_holds_only_calls_that_start_another(behavior):
     """S2."""
 
