@@ -2,6 +2,8 @@
 
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import anyio
@@ -9,7 +11,9 @@ import pytest
 
 from casty_trio import (
     Actor,
+    ActorRef,
     ActorSystem,
+    Behavior,
     Behaviors,
     Call,
     ClusterClient,
@@ -225,6 +229,51 @@ async def test_calls_keep_their_order_when_a_real_socket_breaks(kind: str) -> No
             if kind == "entity":
                 values = await proxy.read()
     assert last_runs(values) == list(range(30))
+
+
+class Booth(Actor):
+    @idempotent
+    async def close(self) -> None:
+        self.ctx.stop(self)
+
+
+@dataclass(frozen=True)
+class Close:
+    reply_to: ActorRef[None]
+
+
+def close_booth(ctx: Any, state: int, close: Close) -> Any:
+    close.reply_to.tell(None)
+    return Behaviors.stopped()
+
+
+def durable_booth(entity_id: str) -> Behavior[Close]:
+    return Behaviors.durable_state(initial_state=0, on_command=close_booth)
+
+
+@pytest.mark.parametrize("caller", CALLERS)
+@pytest.mark.parametrize("kind", ["marked", "durable"])
+def test_back_off_does_not_grow_while_each_round_handles_a_call(kind: str, caller: str) -> None:
+    def host(system: ClusteredActorSystem) -> None:
+        system.spawn(Behaviors.sharded(Booth if kind == "marked" else durable_booth, role="host"), name="Booth")
+
+    async def scenario(sim: Simulation) -> None:
+        async with cluster(sim, on_start=host, store=MemoryStore()) as nodes:
+            await nodes.form("n1", roles={"host"})
+            nodes.start("n2")
+            await nodes.wait_formed("n1", "n2")
+            async with ClusterClient([nodes.systems["n1"].address], NAME, env=sim.env("web"), messages=[Close]) as client:
+                system: Any = client if caller == "client" else nodes.systems["n2"]
+                ask = partial(system.ask, system.entity_ref("Booth", "b"), Close)
+                close = system.proxy(Booth, "b").close if kind == "marked" else ask
+                await close()
+                await anyio.sleep(2)
+                with anyio.fail_after(3):
+                    async with anyio.create_task_group() as calls:
+                        for _ in range(15):
+                            calls.start_soon(close)
+
+    run(scenario)
 
 
 class Thumbnails(Actor):
