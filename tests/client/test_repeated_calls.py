@@ -177,12 +177,13 @@ async def wait_in_vain(dimmer: Dimmer) -> None:
 
 
 @pytest.mark.parametrize("end", ["leave", "stop"])
-def test_tells_behind_a_repetition_outlast_the_end_of_their_route(end: str) -> None:
+@pytest.mark.parametrize("kind", ["sharded", "singleton"])
+def test_tells_behind_a_repetition_outlast_the_end_of_their_route(kind: str, end: str) -> None:
     values = list[int]()
     types = dict[str, Any]()
 
     def host(system: ClusteredActorSystem) -> None:
-        types[system.node_id] = system.spawn(Behaviors.sharded(Behaviors.of(Dimmer, values), role="host"))
+        types[system.node_id] = system.spawn(getattr(Behaviors, kind)(Behaviors.of(Dimmer, values), role="host"))
 
     async def scenario(sim: Simulation) -> None:
         async with cluster(sim, on_start=host) as nodes, anyio.create_task_group() as calls:
@@ -190,7 +191,7 @@ def test_tells_behind_a_repetition_outlast_the_end_of_their_route(end: str) -> N
             nodes.start("n2")
             await nodes.wait_formed("n1", "n2")
             system = nodes.systems["n2"]
-            dimmer = system.proxy(Dimmer, "d")
+            dimmer = system.proxy(Dimmer, "d") if kind == "sharded" else system.proxy(Dimmer)
             calls.start_soon(wait_in_vain, dimmer)
             await anyio.sleep(4)
             sim.network.cut("n2", "n1")
