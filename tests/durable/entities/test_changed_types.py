@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import textwrap
+from functools import partial
+
 import anyio
 import pytest
 
@@ -307,3 +310,105 @@ async def test_renamed_actor_class_is_refused_until_it_has_its_old_name() -> Non
     with pytest.raises(UsageError, match=r'write @message\("deployed:OldPage"\) above it'):
         await run(release("NewPage", 8))
     assert await run('@message("deployed:OldPage")' + release("NewPage", 8)) == "7"
+
+
+DURABLE = """
+@dataclass
+class Get:
+    reply_to: ActorRef[str]
+
+def handle(ctx: ActorContext[Get], state: {0}, message: Get) -> object:
+    message.reply_to.tell(repr(state))
+    return state or {1}
+
+def behavior(**options: str) -> Behavior[Get]:
+    return Behaviors.durable_state(initial_state=None, on_command=handle, **options)
+"""
+EVENT_SOURCED = """
+@dataclass
+class Get:
+    reply_to: ActorRef[str]
+
+def handle(ctx: ActorContext[Get], state: int, message: Get) -> Behavior[Get]:
+    message.reply_to.tell(repr(state))
+    return Behaviors.persisted([Counts(1)])
+
+def apply(state: int, event: Counts) -> int:
+    return state + event.visits
+
+def behavior(**options: str) -> Behavior[Get]:
+    return Behaviors.event_sourced(initial_state=0, on_command=handle, on_event=apply, **options)
+"""
+FACTORY = """
+def for_id(name: str) -> Behavior[Get]:
+    return behavior()
+"""
+
+
+async def ask(store: MemoryStore, source: str, *, is_sharded: bool) -> str:
+    module = load(source + FACTORY)
+    async with TestSystem(store=store) as system:
+        if is_sharded:
+            system.spawn(Behaviors.sharded(module.for_id), "pages")
+        ref = system.entity_ref("pages", "home") if is_sharded else system.spawn(module.behavior(entity_id="home"))
+        return str(await system.ask(ref, module.Get))
+
+
+@pytest.mark.parametrize("is_sharded", [True, False])
+async def test_state_of_a_behaviour_is_compared(is_sharded: bool) -> None:
+    run = partial(ask, MemoryStore(), is_sharded=is_sharded)
+    await run(ACTORS + DURABLE.format("list[int] | None", [7]))
+    with pytest.raises(UsageError, match="states of deployed:handle: an item of the value was int, and is now str"):
+        await run(ACTORS + DURABLE.format("list[str] | None", None))
+    assert await run(ACTORS + DURABLE.format("list[int | str] | None", None)) == "[7]"
+
+
+NAMESAKES = """
+@dataclass
+class Get:
+    reply_to: ActorRef[str]
+
+def create(cls, entity_id):
+    {}
+    return Behaviors.durable_state(initial_state=None, on_command=handle, entity_id=entity_id + cls.__name__)
+
+def behavior(entity_id):
+    return create({}, entity_id)
+"""
+HANDLER = "def handle(ctx, state: {} | None, message: Get): message.reply_to.tell(repr(state)); return cls(7)"
+
+
+@pytest.mark.parametrize(
+    "handlers",
+    [
+        HANDLER.format("cls"),
+        HANDLER.format("int") + "\n    handle.__annotations__['state'] = cls | None",
+        f"if cls is int:\n        {HANDLER.format('int')}\n    else:\n        {HANDLER.format('str')}",
+    ],
+    ids=["computed", "assigned", "defined twice"],
+)
+async def test_handlers_with_one_name_and_other_types_are_not_compared(handlers: str) -> None:
+    run = partial(ask, MemoryStore(), is_sharded=False)
+    assert [await run(ACTORS + NAMESAKES.format(handlers, cls)) for cls in ("int", "str", "int")] == ["None", "None", "7"]
+
+
+async def test_handler_inside_its_factory_is_compared() -> None:
+    def release(annotation: str) -> str:
+        head, _, rest = DURABLE.format(annotation, 7).partition("def handle")
+        inner = textwrap.indent(f"def handle{rest}", "    ")
+        return f"{ACTORS}{head}def create():\n{inner}    return behavior\nbehavior = create()"
+
+    await ask(store := MemoryStore(), release("int | None"), is_sharded=True)
+    with pytest.raises(UsageError, match=r"was int \| None, and is now str \| None"):
+        await ask(store, release("str | None"), is_sharded=True)
+
+
+@pytest.mark.parametrize("is_sharded", [True, False])
+async def test_events_of_a_behaviour_are_compared(is_sharded: bool) -> None:
+    run = partial(ask, MemoryStore(), is_sharded=is_sharded)
+    await run(ACTORS + EVENT_SOURCED)
+    renamed = (ACTORS + EVENT_SOURCED).replace("visits", "views")
+    with pytest.raises(UsageError, match=r"replayed events of deployed:apply: deployed:Counts\.visits is gone"):
+        await run(renamed)
+    cure = '@message("deployed:Counts", upcasters=[lambda fields: {"views": fields["visits"]}])\n@dataclass'
+    assert await run(renamed.replace("@dataclass", cure, 1)) == "1"
