@@ -1,17 +1,23 @@
 """W13: arguments, replies and messages between two releases are converted by upcasters, or refused."""
 
-from dataclasses import make_dataclass
+import subprocess
+import sys
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, make_dataclass
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import msgspec
 import pydantic
 import pytest
 
-from casty_trio import message
+from casty_trio import Actor, Behaviors, ClusterClient, ClusteredActorSystem, Entity, message, reentrant
 from casty_trio._wire.serialization.codec import Codec
 from casty_trio._wire.serialization.stored.versions import upcast_sent
-from casty_trio.errors import DecodeError
+from casty_trio.errors import DecodeError, ReplyDecodeError, RequestRefusedError
+from tests.helpers.event_loops import long_on_asyncio
 from tests.wire.serialization.generated_messages import read_ref, write_ref
 
 NEWER = "sent.Price was sent in version 2, and its receiver knows 1"
@@ -104,3 +110,140 @@ def test_class_inside_an_upcast_class_is_converted_only_by_the_outer_upcaster(is
 def test_struct_that_forbids_unknown_fields_is_sent_as_before() -> None:
     strict = msgspec.defstruct("Strict", [("count", int)], forbid_unknown_fields=True)(1)
     assert encode(strict) == encode(strict, has_versions=False)
+
+
+def release(version: int) -> SimpleNamespace:
+    price = price_class(version)
+    three = price(3 if version == 1 else 300)
+
+    @dataclass
+    class Receipt:
+        total: price
+
+    class Till(Entity[None]):
+        async def take(self, amount: price) -> str:
+            return repr(amount)
+
+        async def read(self) -> Receipt:
+            return Receipt(three)
+
+    class Ticker(Actor):
+        @reentrant
+        async def follow(self) -> AsyncIterator[price]:
+            yield three
+
+    return SimpleNamespace(three=three, till=Till, ticker=Ticker)
+
+
+@asynccontextmanager
+async def client_of(node: SimpleNamespace, folder: Path) -> AsyncGenerator[ClusterClient]:
+    async with ClusteredActorSystem("shop", store=folder / "shop.db") as system:
+        system.serve(node.till)
+        system.spawn(Behaviors.sharded(node.ticker))
+        async with ClusterClient(system_name="shop", store=folder / "shop.db") as client:
+            yield client
+
+
+@pytest.mark.anyio
+async def test_new_client_converts_replies_and_an_old_node_refuses_its_arguments(tmp_path: Path) -> None:
+    old, new = release(1), release(2)
+    async with client_of(old, tmp_path) as client:
+        for _ in range(2):  # the second reply comes from the store
+            assert (await client.entity(new.till, "a", idempotency_key="1").read()).total == new.three
+        async with client.stream(client.proxy(new.ticker, "a").follow) as items:
+            assert [each async for each in items] == [new.three]
+        with pytest.raises(RequestRefusedError, match=NEWER):
+            await client.entity(new.till, "a").take(new.three)
+
+
+@pytest.mark.anyio
+@long_on_asyncio
+async def test_new_node_converts_arguments_and_an_old_client_refuses_its_replies(tmp_path: Path) -> None:
+    old, new = release(1), release(2)
+    async with client_of(new, tmp_path) as client:
+        assert await client.entity(old.till, "a").take(old.three) == repr(new.three)
+        with pytest.raises(ReplyDecodeError, match=NEWER):
+            await client.entity(old.till, "a").read()
+
+
+SHOP = """
+from dataclasses import dataclass
+from casty_trio import Actor, ApplicationError, Entity, message
+
+@message("shop:Usage", upcasters={upcasters})
+@dataclass
+class Usage:
+    {field}: int = 0
+
+class Exceeded(ApplicationError):
+    usage: Usage
+
+class Methods:
+    async def take(self, usage: Usage) -> int:
+        return usage.{field}
+
+    async def give(self) -> Usage:
+        return Usage(3)
+
+    async def refuse(self) -> None:
+        error = Exceeded()
+        error.usage = Usage(3)
+        raise error
+
+class Account(Methods, Entity[None]): ...
+class Meter(Methods, Actor): ...
+"""
+
+CALLER = """
+import anyio
+from casty_trio import ClusterClient
+from casty_trio.errors import CastyError
+from shop import Account, Exceeded, Meter, Usage
+
+async def outcome(call):
+    try:
+        return "right" if await call in (3, Usage(3)) else "wrong"
+    except Exceeded as error:
+        if not hasattr(error, "usage"):
+            return "refused"
+        return "right" if error.usage == Usage(3) else "wrong"
+    except CastyError as error:
+        return "refused" if "was sent in version 2" in str(error) else repr(error)
+
+async def main():
+    async with ClusterClient(system_name="shop", store="../shop.db") as client:
+        for proxy in (client.entity(Account, "a"), client.proxy(Meter, "a")):
+            print(await outcome(proxy.take(Usage(3))), await outcome(proxy.give()), await outcome(proxy.refuse()))
+
+anyio.run(main)
+"""
+
+
+@pytest.mark.parametrize(
+    ("of_node", "of_caller", "outcomes"), [("new", "old", "right refused refused"), ("old", "new", "refused right right")]
+)
+def test_each_value_between_real_processes_is_right_or_refused(
+    of_node: str, of_caller: str, outcomes: str, tmp_path: Path
+) -> None:
+    for name, field, upcasters in (("old", "posts", "[]"), ("new", "messages", '[lambda old: {"messages": old["posts"]}]')):
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "shop.py").write_text(SHOP.format(field=field, upcasters=upcasters))
+
+    command = [
+        sys.executable,
+        "-m",
+        "casty_trio",
+        "node",
+        "shop:Account",
+        "shop:Meter",
+        "--system=shop",
+        "--store=../shop.db",
+    ]
+    with subprocess.Popen(command, cwd=tmp_path / of_node, stdout=subprocess.PIPE, text=True) as node:
+        try:
+            assert node.stdout is not None
+            assert " runs at " in node.stdout.readline()
+            printed = subprocess.check_output([sys.executable, "-c", CALLER], cwd=tmp_path / of_caller, text=True)
+        finally:
+            node.kill()
+    assert printed.splitlines() == [outcomes, outcomes]

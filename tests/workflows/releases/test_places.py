@@ -201,12 +201,3 @@ async def test_node_validates_the_tell_of_a_laxer_program(
         system.attach_outbox(outbox)
         await system.settle()
     assert (list(seen), "Order.count is not valid" in caplog.text) == (["valid"], True)
-
-
-async def test_old_client_reads_a_reply_after_an_upcaster_was_added(tmp_path: Path) -> None:
-    old = Shop("first", print)
-    async with ClusteredActorSystem("shop", store=tmp_path / "shop.db") as system:
-        Shop("grams", print).serve(system)
-        async with ClusterClient(system_name="shop", store=tmp_path / "shop.db") as client:
-            await client.entity(old.desk, "a").keep(old.order(12))
-            assert await client.entity(old.desk, "a").read() == old.order(12)
