@@ -1,11 +1,14 @@
 """A client that connects to a node while that node joins its cluster."""
 
+from contextlib import suppress
+
 import pytest
 import trio
 
 from casty_trio import Actor, Behaviors, ClusterClient, ClusteredActorSystem
+from casty_trio.errors import ConnectError
 from casty_trio.stores import MemoryStore
-from casty_trio.testing import Conditions, Simulation, simulate
+from casty_trio.testing import Conditions, SimulatedEnv, Simulation, simulate
 from tests.helpers.long_cases import long_after
 
 
@@ -38,3 +41,29 @@ def test_client_enters_its_block_with_the_sharded_types_of_the_cluster(has_store
             nursery.cancel_scope.cancel()
 
     simulate(scenario, seed)
+
+
+def test_node_that_starts_to_leave_sends_away_a_client_that_waits_for_its_state(caplog: pytest.LogCaptureFixture) -> None:
+    async def scenario(sim: Simulation) -> None:
+        async def run_node(name: str, seconds: float) -> None:
+            async with ClusteredActorSystem("shop", name, 1, name, env=sim.env(name), insecure=True, seed_nodes=[("a", 1)]):
+                await trio.sleep(seconds)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(run_node, "a", 60)
+            nursery.start_soon(run_node, "slow", 60)
+            await trio.sleep(3)
+            sim.network.set_conditions(Conditions(delay=(2, 2)), between=("slow", "new"))
+            nursery.start_soon(run_node, "new", 0.5)
+            await trio.sleep(0.1)
+            nursery.start_soon(sim.host("client").run, connect)
+            await trio.sleep(5)
+            nursery.cancel_scope.cancel()
+
+    async def connect(env: SimulatedEnv, name: str) -> None:
+        with suppress(ConnectError):
+            async with ClusterClient([("new", 1)], "shop", env=env):
+                await trio.sleep_forever()
+
+    simulate(scenario, 0)
+    assert "has not confirmed the leave" not in caplog.text
