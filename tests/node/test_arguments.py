@@ -200,7 +200,7 @@ def settings_classes() -> Iterator[Row]:
     yield "Backoff.maximum", keyword(backoff, "maximum"), "seconds, 1.0 (initial) or more and finite", bad
     yield "Backoff.factor", keyword(backoff, "factor"), "a number, 1 or more", [*NO_NUMBERS, None, 0.9]
     yield "Backoff.jitter", keyword(backoff, "jitter"), "a number from 0 to less than 1", [*NO_NUMBERS, None, -0.1, 1]
-    yield "max_restarts", keyword(OneForOneStrategy, "max_restarts"), *whole_number(0)
+    yield "max_restarts", keyword(OneForOneStrategy, "max_restarts"), "a whole number, 0 or more", [*NO_NUMBERS, -1, 0.5]
     yield "within", keyword(OneForOneStrategy, "within"), *POSITIVE
     yield "backoff", keyword(OneForOneStrategy, "backoff"), *of_class("casty_trio.Backoff")
     yield "decider", keyword(OneForOneStrategy, "decider"), "a function of an exception", [1, "stop"]
