@@ -16,7 +16,9 @@ import pytest
 from starlette.applications import Starlette
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
-from starlette.routing import Route
+from starlette.routing import Route, WebSocketRoute
+from starlette.testclient import TestClient, WebSocketDenialResponse
+from starlette.websockets import WebSocket
 
 from casty_trio import ApplicationError, ClusterClient, ClusteredActorSystem, Entity, errors, web
 from casty_trio._base import errors as private_errors
@@ -260,3 +262,25 @@ async def test_call_that_is_under_way_when_its_client_ends_has_an_unknown_outcom
                 scope.cancel()
         may_end.set()
     assert statuses == [504]
+
+
+def refusing_socket(*, accepts: bool) -> TestClient:
+    async def enter(socket: WebSocket) -> None:
+        if accepts:
+            await socket.accept()
+        raise ApplicationError("forbidden")
+
+    app = Starlette(routes=[WebSocketRoute("/", enter)])
+    web.install(app, statuses={ApplicationError: 403})
+    return TestClient(app)
+
+
+def test_websocket_that_is_not_accepted_gets_the_status() -> None:
+    with pytest.raises(WebSocketDenialResponse) as denial, refusing_socket(accepts=False).websocket_connect("/"):
+        pass
+    assert denial.value.status_code == 403
+
+
+def test_error_in_an_accepted_websocket_reaches_the_server() -> None:
+    with pytest.raises(ApplicationError), refusing_socket(accepts=True).websocket_connect("/") as socket:
+        socket.receive_text()
