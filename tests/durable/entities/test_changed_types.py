@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import textwrap
 from functools import partial
+from typing import Any
 
 import anyio
 import pytest
@@ -390,6 +391,39 @@ HANDLER = "def handle(ctx, state: {} | None, message: Get): message.reply_to.tel
 async def test_handlers_with_one_name_and_other_types_are_not_compared(handlers: str) -> None:
     run = partial(ask, MemoryStore(), is_sharded=False)
     assert [await run(ACTORS + NAMESAKES.format(handlers, cls)) for cls in ("int", "str", "int")] == ["None", "None", "7"]
+
+
+async def ask_in_turn(store: MemoryStore, *modules: Any) -> list[str]:
+    """Start the behaviour of each module after the previous one has been recorded."""
+    replies = []
+    for module in modules:
+        async with TestSystem(store=store) as system:
+            replies.append(await system.ask(system.spawn(module.behavior(entity_id=module.__name__)), module.Get))
+    return replies
+
+
+@pytest.mark.parametrize(("annotation", "value"), [("Counts", "Counts(7)"), ("list[Counts]", "[Counts(7)]")])
+async def test_state_classes_of_two_modules_with_one_name_are_not_compared(annotation: str, value: str) -> None:
+    source = ACTORS + DURABLE.format(f"{annotation} | None", value)
+    pages, clicks = load(source, "deployed_pages"), load(source.replace("visits", "clicks"), "deployed_clicks")
+    assert "clicks=7" in (await ask_in_turn(MemoryStore(), pages, clicks, clicks))[-1]
+
+
+async def test_behaviour_without_stored_states_may_change_beside_another_one() -> None:
+    unused = ACTORS + DURABLE.format("Counts | None", "Behaviors.same()")
+    await ask_in_turn(store := MemoryStore(), load(ACTORS + DURABLE.format("int | None", 7), "deployed_other"), load(unused))
+    assert await ask_in_turn(store, load(unused.replace("visits", "clicks"))) == ["None"]
+
+
+async def test_chosen_classes_of_two_modules_with_one_name_are_not_compared() -> None:
+    source = ACTORS + PAGE.format("Counts | None, default=None", "Counts(7)")
+    source += "def choose(name: str) -> Behavior[Call[Visited]]: return Behaviors.of(Page)"
+    store = MemoryStore()
+    for name in ("visits", "clicks"):
+        module = load(source.replace("visits", name), f"deployed_{name}")
+        async with TestSystem(store=store) as system:
+            system.spawn(Behaviors.sharded(module.choose), "Page")
+            assert await system.proxy(module.Visited, system.entity_ref("Page", name)).visit() == f"Counts({name}=7)"
 
 
 async def test_handler_inside_its_factory_is_compared() -> None:
