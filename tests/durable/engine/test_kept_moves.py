@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
-from casty_trio import Actor, Behaviors, ClusterClient, ClusteredActorSystem, kept
+from casty_trio import Actor, Behaviors, ClusterClient, ClusteredActorSystem, kept, reentrant
 from casty_trio.stores import MemoryStore
 from casty_trio.testing import Simulation, simulate
 
@@ -26,7 +26,14 @@ class Room(Actor):
 
     async def _answer(self, text: str, seconds: float) -> None:
         await trio.sleep(seconds)
+        if text == "fail":
+            raise KeyError(text)
         self.lines.append(text)
+
+    @reentrant
+    async def post_later(self, text: str, seconds: float) -> None:
+        await trio.sleep(seconds)
+        await self.ctx.proxy(Room).post(text)
 
 
 @asynccontextmanager
@@ -76,6 +83,43 @@ def test_leave_waits_for_a_task_and_holds_only_calls_that_start_another(behavior
             return await room.post("last")
 
     assert simulate(scenario, seed=1).value == ["first", "quick", "reminder", "quick", "answer", "second answer", "last"]
+
+
+def run_leave_of_singleton(act):
+    """Run ``act`` with the room and a function that starts the leave of its node. Returns the lines at the end."""
+
+    async def scenario(sim):
+        async with cluster(sim, SINGLETON) as (client, join):
+            room = client.proxy(Room)
+            await room.post("first")
+            join()
+            await trio.sleep(5)
+            await act(room, sim.host("old").terminate)
+            await trio.sleep(5)
+            return await room.post("last")
+
+    return simulate(scenario, seed=1).value
+
+
+def test_held_call_outlasts_the_failure_of_a_task_for_which_a_singleton_waits():
+    async def act(room, leave):
+        await room.ask("fail", 3)
+        leave()
+        await trio.sleep(1)
+        await room.ask("answer", 1)
+
+    assert run_leave_of_singleton(act) == ["first", "answer", "last"]
+
+
+def test_singleton_that_has_waited_for_a_task_still_takes_its_own_calls():
+    async def act(room, leave):
+        await room.ask("answer", 1)
+        async with trio.open_nursery() as calls:
+            calls.start_soon(room.post_later, "own", 3)
+            await trio.sleep(0.1)
+            leave()
+
+    assert run_leave_of_singleton(act) == ["first", "answer", "own", "last"]
 
 
 def test_join_holds_no_call_for_an_older_task():
