@@ -58,6 +58,9 @@ class Visits(Actor):
         if stops:
             self.ctx.passivate()
 
+    async def add_later(self) -> None:
+        self.ctx.schedule_kept("visit", 3600, self.add, stops=False)
+
 
 @pytest.mark.parametrize(
     ("stops", "status", "in_outage"), [(False, "Idle", "int 7"), (True, "Not running", "Cannot be read")]
@@ -74,6 +77,14 @@ async def test_kept_value_is_shown_unless_it_cannot_be_read(
         assert "State int 7" in text
         monkeypatch.setattr(system.store, "read", no_database)
         assert f"State {in_outage}" in words(await http.get("entity?type=Visits&id=ann"))
+
+
+async def test_kept_timer_is_shown_with_its_call() -> None:
+    async with dashboard() as (system, http):
+        system.spawn(Behaviors.sharded(Visits))
+        await system.proxy(Visits, "ann").add_later()
+        await system.settle()
+        assert "visit add(stops=false)" in words(await http.get("entity?type=Visits&id=ann"))
 
 
 async def test_id_that_has_never_existed_has_no_node_and_no_shard() -> None:
