@@ -19,6 +19,7 @@ from tests.helpers.event_loops import long_on_asyncio
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock"), long_on_asyncio]
 
 CLASSES = """
+import datetime
 from collections.abc import Mapping, Sequence
 from typing import Any, Literal
 from uuid import UUID
@@ -97,6 +98,7 @@ async def read(store: MemoryStore, source: str, number: int = 0) -> str:
             "dict[int | str, int]",
         ),
         ("list[str]", "['eve']", "list[UUID]", "an item of the value was str, and is now UUID", "list[str | UUID]"),
+        ("list[str]", "['http://a']", "list[pydantic.HttpUrl]", "was str, and is now HttpUrl", "list[Any]"),
         ("list[str]", "['a']", "set[str]", r"was list\[str\] \| None, and is now set\[str\]", "list[str] | set[str]"),
         ("int", "7", "Card", r"was int \| None, and is now Card \| None", "int | Card"),
         ("list[int | str]", "[1, 'a']", "list[str]", r"was int \| str, and is now str", "list[int | str]"),
@@ -127,6 +129,7 @@ async def test_one_state_with_a_lost_type_among_others_is_enough() -> None:
         ("list[str]", "['a']", "Sequence[str]"),
         ("list[str]", "['a']", "list[Literal['a', 'b']]"),
         ("dict[str, Any]", "{'accept': 'json'}", "Headers"),
+        ("list[datetime.date]", "[datetime.date(2000, 1, 1)]", "list[pydantic.PastDate]"),
         ("tuple[int, int]", "(1, 2)", "tuple[int, ...]"),
         ("Slot[list[str]]", "Slot(held=['a'])", "Slot[list[Any]]"),
     ],
@@ -240,6 +243,7 @@ async def test_event_with_a_replaced_type_is_refused_until_it_has_an_upcaster() 
 
 
 ACTORS = """
+import datetime
 from casty_trio import Actor, ActorContext, ActorRef, Behavior, Behaviors, Call, kept
 
 @dataclass
@@ -289,6 +293,12 @@ async def test_kept_value_of_another_class_is_not_stored(caplog: pytest.LogCaptu
     await visit(store := MemoryStore(), PAGE.format("int", "'7'"), "home")
     assert "a method has assigned a builtins.str to self.total" in caplog.text
     assert await visit(store, PAGE.format("int", 0), "home") == ["0"]
+
+
+async def test_kept_value_of_a_pydantic_type_without_instances_is_stored() -> None:
+    annotation = "pydantic.PastDate | None, default=None"
+    stored = await visit(store := MemoryStore(), PAGE.format(annotation, "datetime.date(2000, 1, 1)"), "home")
+    assert await visit(store, PAGE.format(annotation, None), "home") == stored
 
 
 async def test_class_that_a_factory_chooses_is_compared_only_with_itself() -> None:

@@ -108,7 +108,7 @@ def _entries(plain: object) -> Iterator[tuple[object, object]]:
 def _fits(inspector: TypeInspector, value: Any, annotation: Any) -> bool:
     """Whether an annotation allows a loaded value."""
     info = inspector.info(annotation)
-    cls: Any = generic_origin(info.cls)
+    cls: Any = Mapping if runtime_class(annotation) is Mapping else generic_origin(info.cls)  # it allows a frozendict
     if info.kind in (TypeKind.OPTIONAL, TypeKind.PLAIN_UNION, TypeKind.UNION):
         members = (*info.parts, NoneType) if info.kind is TypeKind.OPTIONAL else info.parts
         return any(_fits(inspector, value, each) for each in members)
@@ -117,7 +117,7 @@ def _fits(inspector: TypeInspector, value: Any, annotation: Any) -> bool:
     if not isinstance(cls, type) or is_protocol(cls):
         return info.kind is not TypeKind.WRAPPED or value is cls  # a sentinel is its own type
     if not isinstance(value, int | float if cls is float else cls):
-        return False
+        return info.wrapper is not None and info.wrapper.takes(value)
     return all(_fits(inspector, part, allowed) for part, allowed in _parts(info, value))
 
 
