@@ -1,0 +1,1 @@
+"""Actors that count by kept timers in real processes: `nox -s faults -- kept`."""
