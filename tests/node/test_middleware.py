@@ -197,6 +197,47 @@ async def test_concurrent_calls_with_one_key_are_checked_one_by_one():
     assert [results[number] for number in range(6)] == [5, "refused"] * 3
 
 
+class Guard(Entity[int]):
+    async def admits(self) -> bool:
+        self.state += 1
+        return USER.get() == "ann"
+
+    async def count(self) -> int:
+        self.state += 1
+        return self.state
+
+
+class Document(Entity[int]):
+    @middleware
+    async def _ask_guard(self, call: IncomingCall) -> None:
+        if not await self.ctx.entity(Guard, "door").admits():
+            raise ForbiddenError
+
+    async def edit(self) -> int:
+        edits = await self.ctx.entity(Guard, "edits").count()
+        if not events:
+            events.append("failed")
+            raise OSError
+        return edits
+
+
+async def test_calls_of_a_middleware_get_no_replies_of_another_caller_with_the_same_key():
+    """L45. The calls of the method still take effect once."""
+
+    async def edit(user):
+        with USER.set(user):
+            try:
+                return await system.entity(Document, "a", idempotency_key="key").edit()
+            except (ForbiddenError, ActorFailedError) as error:
+                return type(error)
+
+    async with TestSystem() as system:
+        system.serve(Guard)
+        system.serve(Document)
+        results = [await edit(user) for user in ("eve", "ann", "eve", "ann")]
+    assert results == [ForbiddenError, ActorFailedError, ForbiddenError, 1]
+
+
 class Slow(Actor):
     @middleware
     async def _limit(self, call: IncomingCall) -> AsyncIterator[None]:
