@@ -220,6 +220,7 @@ async def broadcasts(system, name):
 async def stashes(system, name):
     def closed(ctx, message: int):
         if message:
+            USER.set("the handler")
             return ctx.stash.add(message)
         ctx.stash.unstash_all()
         return Behaviors.receive(looker)
