@@ -425,6 +425,19 @@ async def test_behaviour_without_stored_states_may_change_beside_another_one() -
     assert await ask_in_turn(store, load(unused.replace("visits", "clicks"))) == ["None"]
 
 
+async def test_states_of_a_handler_without_annotations_do_not_refuse_another_handler() -> None:
+    async def run(source: str, name: str) -> None:
+        module = load(ACTORS + source + FACTORY)
+        async with TestSystem(store=store) as system:
+            system.spawn(Behaviors.sharded(module.for_id), "pages")
+            await system.ask(system.entity_ref("pages", name), module.Get)
+
+    store = MemoryStore()
+    await run(DURABLE.format("object", "'text'"), "other")
+    await run(DURABLE.format("int | float | None", "Behaviors.same()"), "home")
+    await run(DURABLE.format("int | None", "Behaviors.same()"), "home")
+
+
 async def test_chosen_classes_of_two_modules_with_one_name_are_not_compared() -> None:
     source = ACTORS + PAGE.format("Counts | None, default=None", "Counts(7)")
     source += "def choose(name: str) -> Behavior[Call[Visited]]: return Behaviors.of(Page)"
