@@ -9,6 +9,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
+import cattrs
 import msgspec
 import pydantic
 import pytest
@@ -105,6 +106,19 @@ def test_class_inside_an_upcast_class_is_converted_only_by_the_outer_upcaster(is
     encoded = encode(order(1, 3))
     expected = order(2, 7)
     assert decode(encoded, expected) == expected
+
+
+def test_class_that_a_hook_passes_on_is_not_converted_within_one_release() -> None:
+    converter = cattrs.Converter()
+    converter.register_unstructure_hook_factory(
+        lambda cls: cls is SimpleNamespace, lambda _, own: lambda box: own.unstructure(box.price, Any)
+    )
+    converter.register_structure_hook_factory(
+        lambda cls: cls is SimpleNamespace, lambda _, own: lambda plain, _: SimpleNamespace(price=own.structure(plain, Any))
+    )
+    order = make_dataclass("Order", [("box", SimpleNamespace)])(SimpleNamespace(price=price_class(2)(300)))
+    codec = Codec(converter=converter, upcast=upcast_sent)
+    assert codec.decode(*codec.encode(order, write_ref), read_ref) == order
 
 
 def test_struct_that_forbids_unknown_fields_is_sent_as_before() -> None:
