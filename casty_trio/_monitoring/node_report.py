@@ -60,6 +60,9 @@ def report_node(node: ClusterRuntime, counts: JobCounts) -> NodeReport:
         unserved_workflows=counts.unserved,
         blocked_schedules=counts.blocked_schedules,
         failed_schedules=counts.failed_schedules,
+        clients=len({each.link.peer.uid for each in node.node.connections if each.peer is None}),
+        topics=node.topics.count_local_topics(),
+        followers=node.topics.followed.count_followers(),
     )
 
 

@@ -12,10 +12,10 @@ from msgspec.structs import replace
 from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
-from casty_trio import ActorSystem, Behaviors
+from casty_trio import ActorSystem, Behaviors, ClusteredActorSystem, Topic
 from casty_trio._actors.metrics.prometheus import metrics_text
 from casty_trio._durable.entities.messages import EntityCall
-from casty_trio.testing import TestSystem
+from casty_trio.testing import SimulatedCluster, Simulation, TestProbe, TestSystem, simulate
 from tests.durable.entities.notebooks import Desk
 
 pytestmark = pytest.mark.anyio
@@ -27,6 +27,28 @@ async def test_page_lists_all_metrics() -> None:
     async with TestSystem() as system:
         text = metrics_text(replace(system.report(), certificate_expires_at=1.0)).decode()
     assert set(re.findall(r"(?m)^# TYPE (\w+)", text)) == set(re.findall(r"(?m)^\| `(casty_\w+)` \|", PAGE.read_text()))
+
+
+def test_node_counts_its_own_clients_topics_and_followers() -> None:
+    news = Topic[str]("news")
+
+    def counts(node: ClusteredActorSystem) -> list[float]:
+        metrics = {each.name: each for each in text_string_to_metric_families(metrics_text(node.report()).decode())}
+        return [metrics[f"casty_{name}"].samples[0].value for name in ("connected_clients", "topics", "topic_followers")]
+
+    async def scenario(sim: Simulation) -> None:
+        async with SimulatedCluster(sim, lambda node: node.client_receptionist().register_topic(news), nodes=1) as cluster:
+            node = cluster.nodes["node-1"]
+            async with cluster.client() as client, client.follow_topic(news), node.pubsub.follow(news):
+                probe = TestProbe[str](node)
+                node.pubsub.subscribe("weather", probe.ref)
+                node.pubsub.put(probe.ref)  # a path is no topic
+                assert counts(node) == [1, 2, 2]
+            await cluster.start("node-2")
+            assert counts(node) == [0, 1, 0]
+            assert counts(cluster.nodes["node-2"]) == [0, 0, 0]
+
+    simulate(scenario, seed=1)
 
 
 async def test_buckets_are_cumulative() -> None:

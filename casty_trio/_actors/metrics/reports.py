@@ -315,6 +315,9 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
         unserved_workflows: number of unfinished workflows for each type that no node serves, at most 100. It is as old.
         blocked_schedules: the schedules whose running workflow is an overlap and has a paused child, each with that child.
         failed_schedules: for each type of workflows, the schedules whose last run has failed, each with the id of that run.
+        clients: number of clients that are connected to this node.
+        topics: number of topics that have a subscriber or a follower on this node; None without a cluster.
+        followers: number of ``pubsub.follow`` blocks of this node, plus the topics that each of its clients follows.
     """
 
     system: str
@@ -339,6 +342,9 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
     unserved_workflows: dict[str, int] = {}
     blocked_schedules: dict[str, str] = {}
     failed_schedules: dict[str, dict[str, str]] = {}
+    clients: int = 0
+    topics: int | None = None
+    followers: int = 0
 
     def type(self, name: str) -> TypeReport:
         """The report of one sharded type, singleton or family.

@@ -122,11 +122,23 @@ class FollowService:
     def is_registered(self, topic: str) -> bool:
         return any(topic in registered for registered in self._registered.values())
 
+    def refusal(self, receptionist: str, topic: str) -> UnknownActorError | None:
+        """The error for a client of ``receptionist`` that follows a topic; None if it may."""
+        return None if topic in self._registered.get(receptionist, ()) else _unregistered_error(topic)
+
     # --- Subscriptions ------------------------------------------------------------------------------------------------
 
     def topics(self) -> Iterable[str]:
         """The topics that clients or tasks follow, on any node. A topic may occur several times."""
-        return (*self._nodes.topics(), *self._clients.topics(), *self.tasks.topics())
+        return (*self._nodes.topics(), *self.local_topics())
+
+    def local_topics(self) -> Iterable[str]:
+        """The topics that clients or tasks of this node follow. A topic may occur twice."""
+        return (*self._clients.topics(), *self.tasks.topics())
+
+    def count_followers(self) -> int:
+        """The number of subscriptions that the clients and tasks of this node have."""
+        return self._clients.count() + self.tasks.count()
 
     def count_nodes(self, topic: str) -> int:
         """The number of nodes, this one included, whose clients or tasks follow a topic."""
@@ -175,8 +187,8 @@ class FollowService:
 
     def _add_client(self, connection: PeerConnection, request: Follow) -> None:
         limit = self._node.admission.settings.client_topics
-        if request.topic not in self._registered.get(request.receptionist, ()):
-            _refuse(connection, request.number, _unregistered_error(request.topic))
+        if refusal := self.refusal(request.receptionist, request.topic):
+            _refuse(connection, request.number, refusal)
         elif self._clients.count_on(connection) >= limit:
             text = f"follows {limit} topics already: use more clients, or raise AccessSettings.client_topics"
             self._node.throttled_log.warning(("topics",), "%s %s", connection.link.peer_name, text)

@@ -44,6 +44,9 @@ class LocalFollowers:
     def topics(self) -> Collection[str]:
         return self._by_topic
 
+    def count(self) -> int:
+        return sum(map(len, self._by_topic.values()))
+
     def add(self, topic: str, follower: LocalFollower) -> None:
         self._by_topic.setdefault(topic, {})[follower] = None
 
