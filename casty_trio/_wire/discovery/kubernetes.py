@@ -32,6 +32,7 @@ from casty_trio._base.validation import (
     to_seconds,
 )
 from casty_trio._wire.discovery.lookups import DEFAULT_PORT, OptionalEnv
+from casty_trio._wire.tls import new_context
 
 ACCOUNT: Final = "/var/run/secrets/kubernetes.io/serviceaccount"
 HOST: Final = "KUBERNETES_SERVICE_HOST"
@@ -43,9 +44,14 @@ USUAL_PORT_NAME: Final = "casty"
 
 
 def create_tls_context(cafile: str | None = None, cadata: str | None = None) -> ssl.SSLContext:
-    """Create the TLS context for calls of the Kubernetes API or etcd."""
-    context = ssl.create_default_context(cafile=cafile, cadata=cadata)
-    context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # authorities of clusters often have no key identifiers
+    """Create the TLS context for calls of the Kubernetes API or etcd. If an authority is given, it trusts no other."""
+    usual = ssl.create_default_context(cafile=cafile, cadata=cadata)
+    flags = usual.verify_flags & ~ssl.VERIFY_X509_STRICT  # authorities of clusters often have no key identifiers
+    if not cafile and not cadata:
+        usual.verify_flags = flags
+        return usual
+    context = new_context(ssl.PROTOCOL_TLS_CLIENT, check_hostname=True, verify_flags=flags)
+    context.load_verify_locations(cafile, cadata=cadata)
     return context
 
 
