@@ -12,10 +12,11 @@ in an index. A search reads them in the same statement as its result.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from hashlib import blake2b
 from typing import Any, Final, LiteralString, Protocol
 
 import msgspec
+
+from casty_trio._base.hashes import blake2b
 
 IndexValues = tuple[tuple[str, bytes], ...]
 """Names of fields, each with its value. A name contains no white space. A value has at most 16 bytes."""

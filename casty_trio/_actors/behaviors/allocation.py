@@ -10,10 +10,10 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set as AbstractSet
 from dataclasses import dataclass, field, replace
-from hashlib import blake2b
 from itertools import islice
 from operator import index
 
+from casty_trio._base.hashes import blake2b
 from casty_trio._base.validation import check_count, check_given
 from casty_trio.errors import SettingsError
 

@@ -25,12 +25,12 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable
 from functools import lru_cache
-from hashlib import blake2b
 from typing import Annotated, Final
 
 import msgspec
 from msgspec import Meta
 
+from casty_trio._base.hashes import blake2b
 from casty_trio._base.interfaces.member import Count, Member, MemberStatus, by_address
 from casty_trio._base.settings import ClusterSettings
 from casty_trio._cluster.membership.split_brain_strategies import removal_margin

@@ -14,13 +14,13 @@ from collections.abc import Mapping, Sequence
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from enum import Enum
-from hashlib import blake2b
 from types import NoneType
 from typing import Any, Final, Literal, cast, get_args, get_origin
 from uuid import UUID  # noqa: TID251 - the type, not a source of ids
 
 import msgspec
 
+from casty_trio._base.hashes import blake2b
 from casty_trio._stores.state_index import IndexValues
 from casty_trio._wire.serialization.stored.plain_values import decode_plain, field_keys, is_map
 from casty_trio._wire.serialization.stored.state_codec import StateCodec

@@ -8,9 +8,9 @@ continue at another node, and nodes keep no state for their readers.
 from __future__ import annotations
 
 from collections import Counter, deque
-from hashlib import blake2b
 from typing import Final, NamedTuple
 
+from casty_trio._base.hashes import blake2b
 from casty_trio._base.interfaces.shared_data import Delta, Entries, Entry, EntryId, Kind, Position
 from casty_trio._wire.serialization.protocol_messages import encode_message
 from casty_trio._wire.serialization.stored.state_codec import stored_name
