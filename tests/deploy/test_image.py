@@ -9,6 +9,8 @@ import tomllib
 from pathlib import Path
 from random import Random
 
+from packaging.requirements import Requirement
+
 from tests.cluster.membership.chaos.processes import reserve_ports
 from tests.helpers.kubernetes import manifest
 
@@ -57,3 +59,15 @@ def test_health_check_bypasses_a_proxy() -> None:
                 subprocess.run([sys.executable, *command_of("HEALTHCHECK")[1:]], env=variables, timeout=30, check=True)
             finally:
                 node.kill()
+
+
+def test_image_gets_the_time_zones_that_debian_leaves_out() -> None:
+    """Browsers report older names, such as Asia/Calcutta."""
+    [tzdata] = [each for each in map(Requirement, PROJECT["project"]["dependencies"]) if each.name == "tzdata"]
+    assert tzdata.marker is None
+
+
+def test_extras_exclude_the_httpx_without_an_async_client() -> None:
+    extras = PROJECT["project"]["optional-dependencies"].values()
+    requirements = [each for extra in extras for each in map(Requirement, extra) if each.name == "httpx"]
+    assert {each.specifier.contains("1.0.dev6", prereleases=True) for each in requirements} == {False}
