@@ -198,12 +198,13 @@ class CountingRef(LastingRef[Any]):
 
     def __init__(self, actor: Any) -> None:
         self.actor = actor
+        self.first_path = actor.path  # the address and the hash of a ref never change
         self.reads = 0
 
     @property
     def address(self) -> ActorAddress:
         self.reads += 1
-        return ActorAddress("demo", self.actor.path)
+        return ActorAddress("demo", self.first_path)
 
     def instance(self) -> Any:
         return self.actor

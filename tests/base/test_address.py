@@ -85,7 +85,7 @@ def test_check_name_refuses_invalid_names(name: object) -> None:
 )
 def test_addresses_are_sortable_hashable_and_frozen(addresses: list[ActorAddress]) -> None:
     """W8."""
-    assert sorted(addresses) == sorted(addresses)
+    assert sorted(addresses) == sorted(reversed(addresses))  # noqa: C414 - the order of the input must not matter
     assert len(set(addresses)) == len({(a.uri, a.uid, a.incarnation) for a in addresses})
     for address in addresses:
         with pytest.raises(AttributeError):
