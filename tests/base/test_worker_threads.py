@@ -4,8 +4,11 @@ So each Python has to run these tests, and `INTERPRETER_PATHS` in noxfile.py lis
 """
 
 import asyncio
+import gc
+import sys
 import threading
 import weakref
+from contextlib import suppress
 from contextvars import ContextVar
 from types import FrameType
 
@@ -13,12 +16,17 @@ import anyio
 import pytest
 import trio
 
-from casty_trio._base.event_loop.worker_threads import has_worker_thread
+from casty_trio._base.event_loop.worker_threads import has_worker_thread, monitor_worker_threads
 from tests.helpers.event_loops import only_on_asyncio, only_on_trio
 
 pytestmark = pytest.mark.anyio
 
 owner: ContextVar[object] = ContextVar("owner")
+
+
+@pytest.fixture(autouse=True)
+def monitored() -> None:
+    monitor_worker_threads()
 
 
 @only_on_asyncio
@@ -42,7 +50,7 @@ async def test_thread_of_asyncio_is_found_by_its_context() -> None:
         await thread
 
 
-async def test_thread_of_anyio_is_found_by_its_context() -> None:
+async def test_thread_of_anyio_is_found_without_reading_its_stack(monkeypatch: pytest.MonkeyPatch) -> None:
     """F19. On Trio, anyio uses the threads of Trio."""
     started = anyio.Event()
     may_end = threading.Event()
@@ -51,6 +59,7 @@ async def test_thread_of_anyio_is_found_by_its_context() -> None:
         anyio.from_thread.run_sync(started.set)
         may_end.wait(30)
 
+    monkeypatch.delattr(sys, "_current_frames")  # without the GIL, reading their variables can crash Python
     owner.set(block)
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(anyio.to_thread.run_sync, block)
@@ -59,6 +68,27 @@ async def test_thread_of_anyio_is_found_by_its_context() -> None:
             assert has_worker_thread(owner, block)
         finally:
             may_end.set()
+
+
+@pytest.mark.parametrize("fails", [False, True])
+async def test_thread_keeps_nothing_of_an_ended_job(fails: bool) -> None:
+    class Argument:
+        pass
+
+    def work(_: Argument) -> None:
+        if fails:
+            raise ValueError
+
+    argument, is_freed = Argument(), threading.Event()
+    weakref.finalize(argument, is_freed.set)
+    limiter = anyio.CapacityLimiter(1)
+    with suppress(ValueError):
+        await anyio.to_thread.run_sync(work, argument, limiter=limiter)
+    del argument
+    with anyio.fail_after(30):
+        while not is_freed.is_set():  # nothing reports that a thread has become idle
+            await anyio.lowlevel.checkpoint()
+            gc.collect()
 
 
 async def test_search_does_not_touch_a_proxy_among_the_arguments_of_a_thread(anyio_backend_name: str) -> None:

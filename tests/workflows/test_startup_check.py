@@ -28,5 +28,5 @@ async def test_library_that_lacks_a_function_is_refused(entity_system: TestSyste
 async def test_node_on_asyncio_needs_no_private_name_of_trio(entity_system: TestSystem) -> None:
     with pytest.MonkeyPatch.context() as patch:
         # Trio itself needs its variable, so the test removes our only access to it.
-        patch.delattr("casty_trio._workflows.loop.workflow_loop._trio_thread_state")
+        patch.delattr("casty_trio._base.event_loop.trio_loop.thread_state")
         entity_system.serve(Job, Plan())

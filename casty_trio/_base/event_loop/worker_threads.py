@@ -1,27 +1,63 @@
 """Finds the threads that a task has started and abandoned. No library offers that, and a thread cannot be cancelled.
 
 ``anyio.to_thread``, ``trio.to_thread`` and ``asyncio.to_thread`` run their function in a copy of the task's context
-variables. So the outermost frames of such a thread refer to that copy, for as long as the function runs.
+variables. So a local variable of the thread pool refers to that copy, for as long as the function runs.
+
+Without the GIL, reading the variables of another thread can crash Python. So each worker thread registers its own:
+`sys.monitoring` calls `_register` before each line of the function in which its pool runs a job. No other code is monitored.
 """
 
 from __future__ import annotations
 
 import gc
+import inspect
 import os
 import sys
 import threading
 from collections.abc import Iterator
 from contextlib import suppress
 from contextvars import Context, ContextVar
-from functools import partial
-from types import BuiltinMethodType, FrameType, FunctionType
+from functools import cache, partial
+from pkgutil import resolve_name
+from types import BuiltinMethodType, CodeType, FunctionType
 from typing import Any, Final, cast
 
-LIBRARY_FRAMES: Final = 7
-"""How many of the outermost frames of a worker thread are searched for the `Context` in which its function runs."""
+JOB_FUNCTIONS: Final = {
+    "trio._core._thread_cache:WorkerThread": ("_handle_job",),
+    "anyio._backends._asyncio:WorkerThread": ("_run_job", "run"),
+    "concurrent.futures.thread:_WorkItem": ("run",),
+}
+"""The method in which each thread pool runs a job. The first one that exists counts, because releases differ."""
 
-THREAD_POOLS: Final = ("anyio.", "trio.", "concurrent.futures.")
-"""The prefixes of the modules that run functions in worker threads."""
+OUTCOMES: Final = ("result", "exception", "exc")
+"""The local variables of these methods that get a value when the job's function has ended."""
+
+TOOL_IDS: Final = (4, 3, 5, 2, 1, 0)
+"""The ids of `sys.monitoring`. Those that Python does not reserve for a kind of tool come first."""
+
+_variables: Final[dict[int | None, dict[str, object]]] = {}  # by the ids of the threads that have a job
+
+
+@cache
+def monitor_worker_threads() -> None:
+    """Let worker threads register their jobs from now on, once per process. `has_worker_thread` finds only such jobs."""
+    monitoring, events = sys.monitoring, sys.monitoring.events
+    tool = min(TOOL_IDS, key=lambda each: monitoring.get_tool(each) is not None)
+    monitoring.use_tool_id(tool, "casty_trio")
+    monitoring.register_callback(tool, events.LINE, _register)
+    monitoring.register_callback(tool, events.PY_RETURN, _unregister)
+    for owner, names in JOB_FUNCTIONS.items():
+        with suppress(ImportError, AttributeError, StopIteration):  # a later release must not keep a node from starting
+            method = next(filter(None, map(vars(resolve_name(owner)).get, names)))
+            monitoring.set_local_events(tool, inspect.unwrap(method).__code__, events.LINE | events.PY_RETURN)
+
+
+def _register(code: CodeType, line: int) -> None:
+    _variables[threading.get_ident()] = dict(sys._getframe(1).f_locals)  # pyright: ignore[reportPrivateUsage] # it is documented
+
+
+def _unregister(code: CodeType, offset: int, value: object) -> None:
+    _variables.pop(threading.get_ident(), None)
 
 
 def has_worker_thread(variable: ContextVar[Any], value: object = ...) -> bool:
@@ -46,30 +82,17 @@ def exit_despite_threads(variable: ContextVar[Any], code: int) -> None:
 
 def _held_by_threads() -> Iterator[object]:
     """Yield the objects that other threads hold, lazily: each attempt that waits for a thread repeats the search."""
-    yield from map(_next_job_of, threading.enumerate())  # first, because a job moves from there to a frame
-    for thread, innermost in sys._current_frames().items():  # pyright: ignore[reportPrivateUsage] # it is documented
-        for frame in [] if thread == threading.get_ident() else _stack(innermost)[-LIBRARY_FRAMES:]:
-            yield from _held_by(frame)
+    for thread in threading.enumerate():
+        yield _next_job_of(thread)  # first, because a job moves from there to a local variable
+        variables = _variables.get(thread.ident, {})
+        if all(variables.get(name) is None for name in OUTCOMES):
+            yield from variables.values()
 
 
 def _next_job_of(thread: threading.Thread) -> object:
     """The job that Trio has handed to a thread that has not woken up yet, or None. No cancellation takes it back."""
     worker: object = getattr(getattr(thread, "_target", None), "__self__", None)
     return getattr(worker, "_job", None) if type(worker).__module__.startswith("trio.") else None
-
-
-def _stack(innermost: FrameType) -> list[FrameType]:
-    frames = [innermost]
-    while frames[-1].f_back is not None:
-        frames.append(frames[-1].f_back)
-    return frames
-
-
-def _held_by(frame: FrameType) -> list[object]:
-    """The local variables of a frame of a thread pool, unless Trio only delivers the result in it."""
-    is_library = str(frame.f_globals.get("__name__")).startswith(THREAD_POOLS)
-    has_ended = frame.f_code.co_name == "_handle_job" and "result" in frame.f_locals
-    return list(frame.f_locals.values()) if is_library and not has_ended else []
 
 
 def _contexts_in(value: object, depth: int = 4) -> list[Context]:
