@@ -20,6 +20,9 @@ tell would stop the timers of its entity and all other senders for an hour."""
 EXPIRY: Final = "casty_trio.expire_after"
 """The name of the timer that deletes an unused kept value. Its message is the ``expire_after`` with which it was set."""
 
+MAX_DELAY: Final = 1e11
+"""The seconds, about 3 000 years, to which a store may shorten the delay of a timer. PostgreSQL has a last time."""
+
 CLAIM_WINDOW: Final = 2**26
 """The largest distance at which two claim numbers count as those of one system; see `StateStore.claim`. A system needs an
 hour of 18 000 claims a second to count that far. The random starts of two systems are that close once in 2**35 cases."""
