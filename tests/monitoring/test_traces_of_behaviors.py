@@ -400,6 +400,19 @@ async def test_tracestate_travels() -> None:
     assert traces.one("process Job").context.trace_state == caller.trace_state
 
 
+@pytest.mark.usefixtures("autojump_clock")
+@pytest.mark.parametrize(
+    ("sizes", "kept"), [((1, 250, 1, 250, 1), "abce"), ((100,) * 6, "abcd"), ((100, 200, 100, 100, 100, 100), "acde")]
+)
+async def test_long_tracestate_loses_its_large_entries_and_then_its_last(sizes: tuple[int, ...], kept: str) -> None:
+    traces = Traces()
+    state = TraceState([(key, "x" * size) for key, size in zip("abcdef", sizes, strict=False)])
+    async with ActorSystem("work", settings=traces.settings) as system:
+        with trace.use_span(NonRecordingSpan(SpanContext(1, 2, True, TraceFlags(1), state))):
+            await system.ask(system.spawn(worker()), Job)
+    assert list(traces.one("process Job").context.trace_state.items()) == [(key, state[key]) for key in kept]
+
+
 def test_log_names_a_lost_message_without_its_envelope(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO", "casty_trio")
     traces = Traces()
