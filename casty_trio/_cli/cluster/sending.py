@@ -16,7 +16,7 @@ from casty_trio._cli.cluster_options import (
 )
 from casty_trio._cli.imports import import_object
 from casty_trio._cli.output import printable_json, printable_lines
-from casty_trio._wire.serialization.json_values import from_json, model_input_from_json, to_json
+from casty_trio._wire.serialization.json_values import from_json, model_input_from_json, to_json, with_example
 from casty_trio._wire.serialization.types.pydantic_models import input_name, is_model, parse_model
 from casty_trio._wire.serialization.types.type_inspection import fields_of, is_data, runtime_class
 from casty_trio.errors import SettingsError
@@ -85,4 +85,4 @@ def _create(cls: type, fields: dict[str, Any]) -> object:
     try:
         return parse_model(cls, fields) if is_model(cls) else cls(**fields)
     except (TypeError, ValueError) as error:
-        raise SettingsError(f"cannot create {cls!r}: {error}") from error
+        raise SettingsError(f"cannot create {cls!r}: {with_example(error)}") from error

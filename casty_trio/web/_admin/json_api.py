@@ -17,6 +17,7 @@ from starlette.responses import Response
 from starlette.routing import BaseRoute, Route
 
 from casty_trio._monitoring.inspector import Inspector
+from casty_trio._wire.serialization.json_values import with_example
 from casty_trio.web._admin.arguments import parameters_hint, read_arguments, require_filter
 from casty_trio.web._admin.context import Admin
 from casty_trio.web._json_values import to_json
@@ -59,7 +60,7 @@ def _endpoint(admin: Admin, name: str) -> Callable[[Request], Awaitable[Response
         try:
             arguments = msgspec.convert(await read_arguments(request, names), arguments_class, strict=False)
         except msgspec.ValidationError as error:
-            raise HTTPException(400, f"{error}; {parameters_hint(names)}") from error
+            raise HTTPException(400, f"{with_example(error)}; {parameters_hint(names)}") from error
         given = {key: value for key, value in msgspec.structs.asdict(arguments).items() if value is not msgspec.UNSET}
         if name in _BULK_ACTIONS:
             require_filter(given, means_all=given.pop("all"))

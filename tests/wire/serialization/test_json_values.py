@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from datetime import date, datetime, time, timedelta
 from typing import Any, NamedTuple, TypedDict
 
 import msgspec
@@ -15,6 +16,15 @@ from casty_trio._wire.serialization.json_values import from_json, model_input_fr
 def test_ref_cannot_be_made_from_json() -> None:
     with pytest.raises(ValueError, match="Expected `ActorRef`, got `str`"):
         from_json("/user/a", ActorRef[int])
+
+
+@pytest.mark.parametrize("wrong", ["31.1.2030", ["soon"]])
+@pytest.mark.parametrize("annotation", [date, datetime, time, timedelta, date | None, RootModel[date]])
+def test_error_about_a_time_ends_with_an_example_that_is_accepted(annotation: Any, wrong: object) -> None:
+    with pytest.raises(ValueError, match="; write it like ") as caught:
+        from_json(wrong, annotation)
+    _, example = str(caught.value).split("; write it like ")
+    assert from_json(msgspec.Raw(example), annotation)
 
 
 @dataclass(frozen=True)
