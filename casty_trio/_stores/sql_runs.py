@@ -66,6 +66,8 @@ def _columns(**expressions: str) -> str:
     return ", ".join(expressions.get(name, f"r.{name}") for name in FIELDS)
 
 
+WHOLE_RUN: Final = _columns()
+
 LARGE_VALUES: Final = ("start", "state", "outcome")
 
 NO_LIMIT: Final = 2**62
@@ -174,7 +176,7 @@ class StoredExchange(msgspec.Struct):
     """The result of the transaction of an exchange. Large values are read after it, when nothing is locked.
 
     Attributes:
-        taken: the numbers of the taken runs.
+        taken: the numbers of the taken runs, unless ``result`` has their rows already.
         with_events: the numbers of the worker's runs that have events.
         served: the queues, and the types without a queue, in the order of their last turns at this worker.
     """
@@ -334,7 +336,7 @@ class SqlRuns(RunStore):
         while numbers := [number for (number,) in await self._execute(search, *arguments)]:
             page = [number for (number,) in await self._execute(_page("number", sizes, order), to_json(numbers))]
             select = f"SELECT {_columns(outcome='NULL')} FROM casty_run r WHERE number {self._IN_NUMBERS} ORDER BY {order}"
-            runs = map(_run_row, await self._execute(select, to_json(page)))
+            runs = map(run_row, await self._execute(select, to_json(page)))
             # If all runs have changed since the search, an empty page would look like the last one.
             if found := [run for run in runs if run.status in (query.statuses or STATUSES)]:
                 return found
@@ -537,7 +539,7 @@ def _is_cut(run: RunRow) -> bool:
     return not run.start or any(each.is_cut and each.action == "send" for each in run.events)
 
 
-def _run_row(columns: Sequence[Any]) -> RunRow:
+def run_row(columns: Sequence[Any]) -> RunRow:
     values = dict(zip(FIELDS, columns, strict=False))
     values["has_place"] = bool(values["has_place"])
     values["is_sleeping"] = bool(values["is_sleeping"])
@@ -554,7 +556,7 @@ def _runs_with_events(rows: Sequence[tuple[Any, ...]]) -> dict[int, RunRow]:
     for row in rows:
         number = row[0]
         if number not in runs:
-            runs[number] = _run_row(row)
+            runs[number] = run_row(row)
         if row[len(FIELDS)] is not None:
             runs[number].events.append(_event(row[len(FIELDS) :]))
     return runs

@@ -1,4 +1,4 @@
-"""`PostgresRuns`: the `RunStore` of `PostgresStore`. Each transaction is one call of a function in PL/pgSQL.
+"""`PostgresRuns`: the `RunStore` of `PostgresStore`. Each transaction is one statement, usually a call of PL/pgSQL.
 
 **Locks.** A transaction first waits for the locks that it can foresee, in one order: rows of the outbox, queues, and then
 runs by their numbers. It inserts runs in the order of their ids. A take skips what is locked. Each function still locks what
@@ -15,13 +15,26 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 import msgspec
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 from casty_trio._stores.postgres.run_changes import CHANGE_FUNCTIONS, CHANGE_TYPES
 from casty_trio._stores.postgres.run_queues import NOW, QUEUE_FUNCTIONS, QUEUE_LOCKS, QUEUE_TYPES
 from casty_trio._stores.runs.records import CommandResult, ExchangeResult, RunCommand, RunCommit, Take
-from casty_trio._stores.runs.tables import HAS_EVENTS, IS_QUEUED, LOST_WORKERS, SOON, run_tables
-from casty_trio._stores.sql_runs import EXPIRED, SqlRuns, StoredExchange, message_rows, storable_text, to_json, uid_list
+from casty_trio._stores.runs.tables import ENDED, HAS_EVENTS, IS_QUEUED, LOST_WORKERS, SOON, run_tables
+from casty_trio._stores.sql_runs import (
+    EXPIRED,
+    WHOLE_RUN,
+    SqlRuns,
+    StoredExchange,
+    message_rows,
+    run_row,
+    storable_text,
+    to_json,
+    uid_list,
+)
+
+MAX_RETURNED_START: Final = 4_000
+"""The bytes of the largest start that a take returns while it has its locks. The reply fits into the buffer of a socket."""
 
 # Free space lets a commit stay in its page. By default, a million sleeping runs would put the vacuum off for too long.
 RUN_TABLES: Final = f"""{";".join(run_tables("bigserial PRIMARY KEY", "bytea"))};
@@ -33,7 +46,9 @@ TYPES: Final = "".join(
     for name, fields in (QUEUE_TYPES | CHANGE_TYPES).items()
 )
 
-PLANS: Final = "SET enable_bitmapscan = off SET enable_sort = off SET enable_incremental_sort = off"
+UNWANTED_PLANS: Final = ("enable_bitmapscan", "enable_sort", "enable_incremental_sort")
+
+PLANS: Final = " ".join(f"SET {name} = off" for name in UNWANTED_PLANS)
 
 SHORT_WAITS: Final = "SET lock_timeout = '50ms'"
 
@@ -192,7 +207,8 @@ END $$;
 RUN_FUNCTIONS: Final = TYPES + QUEUE_FUNCTIONS + CHANGE_FUNCTIONS + LOCKS + APPLY + EXCHANGE
 
 # A caller on a quiet cluster waits for single starts and commits, in which the fixed costs of the functions would dominate.
-# These two statements change nothing, and return no row, unless the case is plain. The functions then decide.
+# `START_ONE`, `CONTINUE_ONE` and `END_ONE` change nothing, and return no row, unless the case is plain. The functions
+# then decide.
 START_ONE: Final = f"""
 INSERT INTO casty_run (kind, id, run_id, queue, priority, start, retention, rank, started, changed, arrival, turn, stage)
 SELECT w.*, -priority, {NOW}, {NOW}, {NOW}, {NOW}, 'new'
@@ -204,11 +220,12 @@ WHERE w.name = '' OR (
 ON CONFLICT (kind, id) DO NOTHING RETURNING 1
 """
 
-CONTINUE_ONE: Final = f"""
+COMMIT_ONE: Final = f"""
 WITH changed AS (
-    UPDATE casty_run SET last_commit = ?, state = ?, entries = entries + ?::int, is_busy = ?, changed = {NOW}, due = NULL,
-        needs = '', unread = ?, unread_bytes = ?
-    WHERE number = ?::bigint AND (owner + 0, last_commit, event_count) = (?::bigint, ?::bigint, events_seen)
+    UPDATE casty_run SET last_commit = ?, state = ?, entries = entries + ?::int, is_busy = ?, changed = {NOW},
+        needs = '', unread = ?, unread_bytes = ?, {{changes}}
+    WHERE {{condition}}
+        AND number = ?::bigint AND (owner + 0, last_commit, event_count) = (?::bigint, ?::bigint, events_seen)
         AND (status || tried_by, crashes, is_hung) = ('running', 0, false) AND failing_since IS NULL
         AND (SELECT true FROM casty_writer WHERE uid = owner)
         AND (SELECT 1 FROM casty_run WHERE {HAS_EVENTS} AND owner = ?::bigint LIMIT 1) IS NULL
@@ -217,6 +234,38 @@ WITH changed AS (
 INSERT INTO casty_journal (run, position, entries) SELECT number, entries, ?::bytea FROM changed RETURNING {NOW}
 """
 
+CONTINUE_ONE: Final = COMMIT_ONE.format(changes="due = NULL", condition="true")
+
+# A function keeps the plans of its first call in a session, so `PLANS` has to be in effect before any of them runs.
+NOTHING_TO_TAKE: Final = f"""(
+    SELECT CASE WHEN concat({", ".join(f"set_config('{name}', 'off', true)" for name in UNWANTED_PLANS)}) <> ''
+    THEN casty_line_heads(?::text[], ?::text[]) = '{{}}' AND coalesce(casty_first_timer() > {NOW}, true) END
+)"""
+
+HAS_NO_WAITER: Final = "(SELECT 1 FROM casty_waiter WHERE run = number LIMIT 1) IS NULL"
+
+# A waiter locks the run without changing it. Only a function has a new snapshot, and sees one that has come just now.
+END_ONE: Final = (
+    COMMIT_ONE.format(
+        changes=f"{ENDED}, status = ?, outcome = ?, expires = {NOW} + ?::float8",
+        condition=f"key || '' = '' AND {HAS_NO_WAITER} AND {NOTHING_TO_TAKE}",
+    )
+    + ", nullif(casty_first_timer(), 'Infinity'), casty_settle(casty_notify_waiters(ARRAY[run], 'ended'))"
+)
+
+CALL_EXCHANGE: Final = "casty_exchange(?::bigint, ?::json, ?::json, ?::jsonb, ?::bigint[], ?::text[])"
+
+EXCHANGE_AND_READ: Final = f"""
+SELECT stored::text, {WHOLE_RUN} FROM {CALL_EXCHANGE} AS stored LEFT JOIN LATERAL (
+    SELECT * FROM casty_run WHERE number = (stored->'taken'->>0)::bigint AND json_array_length(stored->'taken') = 1
+        AND (stage || '', last_commit, event_count) = ('new', 0, 0) AND length(start) <= {MAX_RETURNED_START} LIMIT 1
+) AS r ON true
+"""
+"""Also returns the row of a single new run, as it was before the take.
+
+An event that has arrived since then comes with the next exchange. After any other change, the first commit is lost, so no
+step starts, and the next poll returns the run again."""
+
 REMOVE_EXPIRED: Final = f"SELECT casty_remove_runs(ARRAY({EXPIRED.format(now=NOW, lock='FOR UPDATE SKIP LOCKED')}))"
 
 
@@ -224,6 +273,7 @@ class PostgresRuns(SqlRuns):
     """Keeps runs in PostgreSQL. Commands and commits travel as JSON."""
 
     is_server = True
+    _is_quiet = True  # False from a needless `END_ONE` until the next poll, so that a busy store is not asked twice
     _NOW = NOW
     _IN_NUMBERS = "= ANY(translate(?, '[]', '{}')::bigint[])"
     _RUNS_BY_KEY = """
@@ -250,10 +300,14 @@ class PostgresRuns(SqlRuns):
     async def _exchange(
         self, uid: int, commits: Sequence[RunCommit], take: Take | None, held: Sequence[int] | None, served: list[str]
     ) -> StoredExchange:
-        if len(commits) == 1 and take is None and held is None and (rows := await self._continue_one(uid, commits[0])):
-            return StoredExchange(result=ExchangeResult(now=rows[0][0], verdicts=["accepted"]), served=served)
-        [(stored,)] = await self._execute(
-            "SELECT casty_exchange(?::bigint, ?::json, ?::json, ?::jsonb, ?::bigint[], ?::text[])::text",
+        if held is not None:
+            self._is_quiet = True
+        elif len(commits) == 1 and (result := await self._commit_one(uid, commits[0], take)) is not None:
+            return StoredExchange(result, served=served)
+
+        # A poll follows each failure, and reads nothing under its locks. So a damaged row cannot stop the takes.
+        [(encoded, *run)] = await self._execute(
+            EXCHANGE_AND_READ if held is None and not commits else f"SELECT {CALL_EXCHANGE}::text",
             uid,
             to_json([_commit(commit) for commit in commits]),
             to_json([_command(each) | {"sender": commit.number} for commit in commits for each in commit.commands]),
@@ -261,21 +315,45 @@ class PostgresRuns(SqlRuns):
             None if held is None else list(held),
             served,
         )
-        return msgspec.json.decode(stored, type=StoredExchange)
+        stored = msgspec.json.decode(encoded, type=StoredExchange)
+        if run and run[0] is not None:
+            stored.result.taken = [replace(run_row(run), owner=uid, status="running", has_place=True)]
+            stored.taken = []
+        return stored
 
     async def _start_one(self, start: RunCommand) -> bool:
         values = {name: getattr(start, name) for name in ("kind", "id", "run_id", "queue", "priority", "body", "retention")}
         return start == RunCommand("start", **values) and bool(await self._execute(START_ONE, *values.values()))
 
-    async def _continue_one(self, uid: int, commit: RunCommit) -> list[tuple[Any, ...]]:
-        stays = commit.keeps_place and not (commit.releases or commit.moves_to) and commit.outcome is None
-        has_trouble = commit.reason or commit.is_hung or commit.tried_by or commit.failing_since is not None
-        only_appends = commit.entries and commit.state is not None and not (commit.commands or commit.messages)
-        if not (stays and only_appends and commit.status == "running") or has_trouble or commit.removed_messages:
-            return []
-        values = commit.token, commit.state, len(commit.entries), commit.is_busy, commit.unread, commit.unread_bytes
-        claim = commit.number, uid, commit.last_commit
-        return await self._execute(CONTINUE_ONE, *values, *claim, uid, msgspec.msgpack.encode(commit.entries))
+    async def _commit_one(self, uid: int, commit: RunCommit, take: Take | None) -> ExchangeResult | None:
+        """Make an exchange with a plain statement. Returns None if nothing has changed, because the case is not plain."""
+        if not _only_appends(commit):
+            return None
+        progress = commit.token, commit.state, len(commit.entries), commit.is_busy, commit.unread, commit.unread_bytes
+        claim_and_entries = commit.number, uid, commit.last_commit, uid, msgspec.msgpack.encode(commit.entries)
+
+        if take is None and commit.outcome is None and commit.keeps_place and commit.status == "running":
+            for (now,) in await self._execute(CONTINUE_ONE, *progress, *claim_and_entries):
+                return ExchangeResult(now=now, verdicts=["accepted"])
+        elif take is not None and commit.outcome is not None and self._is_quiet and not take.paused:
+            end = commit.status, commit.outcome, commit.retention
+            lines = list(take.kinds), list(take.skipped_queues)
+            for now, next_due, owners in await self._execute(END_ONE, *progress, *end, *lines, *claim_and_entries):
+                result = ExchangeResult(now=now, next_due=next_due, verdicts=["accepted"])
+                if owners is not None:
+                    result.owners = [each for each in owners if each not in (0, uid)]
+                    result.has_woken = 0 in owners
+                    result.next_due = now + SOON  # for a waiter that this worker has, or can take
+                return result
+            self._is_quiet = False
+        return None
+
+
+def _only_appends(commit: RunCommit) -> bool:
+    """Whether a commit has new entries and a state, and nothing else but perhaps the end."""
+    has_trouble = commit.reason or commit.is_hung or commit.tried_by or commit.failing_since is not None
+    has_more = commit.releases or commit.moves_to or commit.commands or commit.messages or commit.removed_messages
+    return bool(commit.entries) and commit.state is not None and not (has_trouble or has_more)
 
 
 def _seconds(value: float | None) -> str | None:
