@@ -11,8 +11,9 @@ import anyio
 import pytest
 
 from casty_trio import ClusteredActorSystem
+from casty_trio._stores.runs.outbox import stored_command
 from casty_trio.stores import MemoryStore
-from tests.workflows.office import Job, Office, Plan, result_of
+from tests.workflows.office import Approval, Job, Office, Plan, result_of, wait_for_approval
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]
 
@@ -61,7 +62,10 @@ async def test_three_steps_and_their_result_need_one_take_and_four_commits() -> 
     async with open_node(store, 0.01) as node:
         await node.workflow(Job, "job").start("main")
         assert await node.workflow(Job, "job").result() == ["A", "B", "C"]
-        assert [each for each in store.trips if each != "read"] == ["start", "take", "commit", "commit", "commit", "commit"]
+        store.trips.clear()
+        await node.workflow(Job, "next").start("main")
+        assert await node.workflow(Job, "next").result() == ["A", "B", "C"]
+        assert store.trips == ["start", "take", "commit", "commit", "commit", "commit"]
 
 
 async def test_result_of_a_slow_workflow_needs_one_read_a_second() -> None:
@@ -80,6 +84,54 @@ async def test_result_of_an_ended_workflow_takes_one_read() -> None:
         store.trips.clear()
         assert await node.workflow(Job, "job").result() == ["A", "B", "C"]
         assert store.trips == ["read"]
+
+
+async def test_result_is_not_that_of_a_replaced_run_whose_end_the_node_learns_late(
+    office: Office, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """F2, J15"""
+    exchange = office.node.store.runs.exchange
+    has_ended = anyio.Event()
+
+    async def reply_late(uid: int, commits: Any, *rest: Any) -> Any:
+        result = await exchange(uid, commits, *rest)
+        if any(each.outcome for each in commits) and not has_ended.is_set():
+            has_ended.set()
+            await anyio.sleep(0.5)
+        return result
+
+    monkeypatch.setattr(office.node.store.runs, "exchange", reply_late)
+    office.plan.scripts |= {"old": lambda job: job.act("old"), "new": lambda job: job.act("new")}
+    await office.job.start("old")
+    await has_ended.wait()
+    assert await office.job.start("new", reuse_id=True)
+    assert await office.result() == "NEW"
+
+
+async def test_result_of_an_ended_workflow_does_not_wait_for_a_worker_that_hangs(
+    office: Office, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await office.run(lambda job: job.act("a"))
+    monkeypatch.setattr(office.node.store.runs, "exchange", lambda *_: anyio.sleep(15))
+    await anyio.sleep(2)
+    with anyio.fail_after(0.3):
+        assert await office.result() == "A"
+    monkeypatch.undo()
+
+
+@pytest.mark.parametrize(("head_start", "delay"), [(0.0, 0.3), (0.1, 0.01)])
+async def test_result_applies_a_message_in_the_outbox_of_a_run_on_its_node(
+    office: Office, head_start: float, delay: float
+) -> None:
+    """A run that waits already gets it immediately. Neither needs the next poll of the outbox."""
+    office.plan.scripts["main"] = wait_for_approval
+    await anyio.sleep(0.1)
+    await office.job.start("main")
+    await anyio.sleep(head_start)
+    handle: Any = office.job
+    await office.node.store.post([stored_command(handle.as_tell("send", (Approval(),), {}))])
+    with anyio.fail_after(delay):
+        assert await office.result() == "bob"
 
 
 async def test_locked_row_holds_up_only_its_own_workflow(office: Office, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -45,17 +45,24 @@ class ExchangeTimer:
         current: the trigger of the exchange that is under way; None between exchanges.
         is_woken: whether a hint has arrived since the last exchange has started.
         polls: the number of polls that have ended.
+        exchange_ended: wakes all its tasks after each exchange.
     """
 
     def __init__(self, runtime: BaseRuntime) -> None:
         self.current: Trigger | None = None
         self.is_woken = False
         self.polls = 0
+        self.exchange_ended = ParkingLot()
         self._runtime = runtime
         self._poll_at = -math.inf
         self._back_off_until = -math.inf
         self._due_at = math.inf
         self._wakeup = ParkingLot()
+
+    @property
+    def is_searching(self) -> bool:
+        """Whether an exchange that looks for work is under way, or about to start."""
+        return self.current in (Trigger.WORK, Trigger.POLL) or (self.is_woken and current_time() >= self._back_off_until)
 
     def wake(self) -> None:
         """Start an exchange soon, because there may be work or events."""
@@ -102,6 +109,8 @@ class ExchangeTimer:
         if self.current is Trigger.POLL:
             self.polls += 1
         self.current = None
+        if self.exchange_ended:
+            self.exchange_ended.unpark_all()
 
     async def _park_until(self, time: float) -> None:
         with closing(self._runtime.call_later(max(0.0, time - current_time()), self.wake)):

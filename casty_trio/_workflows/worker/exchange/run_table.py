@@ -9,6 +9,7 @@ from typing import Any, Final
 from casty_trio._actors.base_runtime import BaseRuntime
 from casty_trio._actors.service_nursery import ServiceNursery
 from casty_trio._base.event_loop import ParkingLot
+from casty_trio._workflows.hints import RunKey
 from casty_trio._workflows.steps.limits import NodeLimits
 from casty_trio._workflows.worker.run.hosted_run import HostedRun
 
@@ -29,6 +30,7 @@ class RunTable:
         self.held: dict[int, HostedRun] = {}
         self.tasks: dict[int, HostedRun] = {}
         self.changed = ParkingLot()
+        self._newest: dict[RunKey, HostedRun] = {}
         self._runtime = runtime
         self._nursery = nursery
         self._limits = limits
@@ -39,6 +41,12 @@ class RunTable:
         self.start_task(partial(self._host, run, previous), f"{row.kind}/{row.id}")
         self.held[row.number] = run
         self.tasks[row.number] = run
+        self._newest[row.kind, row.id] = run
+
+    def working_number(self, key: RunKey) -> int:
+        """Return the number of the run with an id if this node owns it, and it `is_working`; otherwise 0."""
+        run = self._newest.get(key)
+        return run.row.number if run is not None and self.held.get(run.row.number) is run and run.is_working else 0
 
     def abandon_all(self) -> None:
         while self.held:
@@ -61,4 +69,6 @@ class RunTable:
         for runs in (self.held, self.tasks):
             if runs.get(run.row.number) is run:  # otherwise, this node has taken it again
                 del runs[run.row.number]
+        if self._newest.get(key := (run.row.kind, run.row.id)) is run:
+            del self._newest[key]
         self.changed.unpark_all()
