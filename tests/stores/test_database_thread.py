@@ -1,17 +1,20 @@
-"""The event loop regularly lets the thread of a database have the GIL. The tests count these turns on a virtual clock."""
+"""The wait for the thread of a database: its time limit, and the turns in which the thread gets the GIL."""
 
 from __future__ import annotations
 
 import socket
 import threading
 from collections.abc import Iterator
+from contextlib import suppress
 from itertools import pairwise
+from types import SimpleNamespace
+from typing import Any
 
 import anyio
 import pytest
 
 from casty_trio._stores import database_thread
-from casty_trio._stores.database_thread import DatabaseThread
+from casty_trio._stores.database_thread import DatabaseConnection, DatabaseThread, NoReplyError
 
 pytestmark = pytest.mark.anyio
 
@@ -90,3 +93,66 @@ async def test_next_call_starts_with_the_shortest_interval_again(thread: Databas
 async def test_call_ends_without_a_turn_while_the_clock_stands_still(thread: DatabaseThread, turns: Turns) -> None:
     assert await thread.call(lambda: sum(range(1_000_000))) > 0
     assert turns.times == []
+
+
+class SilentCall:
+    """A `SentCall` whose database replies only when the test lets it."""
+
+    is_sent = True
+
+    def __init__(self, silent: socket.socket) -> None:
+        self.socket = silent.fileno()
+        self.may_end, self.has_ended = threading.Event(), threading.Event()
+
+    def poll(self) -> bool:
+        return False
+
+    def result(self) -> None:
+        self.may_end.wait(10)
+        self.has_ended.set()
+
+
+@pytest.fixture
+def silent_call() -> Iterator[SilentCall]:
+    silent, other_end = socket.socketpair()
+    with silent, other_end:
+        yield SilentCall(silent)
+
+
+@pytest.mark.usefixtures("autojump_clock")
+@pytest.mark.parametrize(("shield", "seconds"), [(True, 15), (False, 1)])
+async def test_thread_ends_a_sent_call_after_its_caller_has_stopped_waiting(
+    thread: DatabaseThread, silent_call: SilentCall, shield: bool, seconds: float
+) -> None:
+    """A cancelled writer waits until the timeout, and a cancelled reader does not."""
+    started_at = anyio.current_time()
+    with anyio.move_on_after(1), suppress(NoReplyError):
+        await thread.finish(silent_call, 15, shield=shield)
+
+    assert anyio.current_time() - started_at == pytest.approx(seconds)
+    silent_call.may_end.set()
+    assert silent_call.has_ended.wait(10)
+
+
+@pytest.mark.usefixtures("autojump_clock")
+async def test_cancelled_writer_waits_for_the_thread_until_the_timeout(
+    thread: DatabaseThread, silent_call: SilentCall
+) -> None:
+    started_at = anyio.current_time()
+    with anyio.move_on_after(0.1), pytest.raises(NoReplyError):
+        await thread.call(silent_call.result, 0.2, shield=True)
+
+    assert anyio.current_time() - started_at == pytest.approx(0.2)
+    silent_call.may_end.set()
+
+
+async def test_timeout_of_the_called_function_leaves_the_connection_open() -> None:
+    def time_out(connected: object) -> None:
+        raise TimeoutError("of the driver")
+
+    connection = DatabaseConnection[Any]("SQL", lambda read_only: SimpleNamespace(close=list), 10)
+    await connection.open(id)
+    with pytest.raises(TimeoutError, match="of the driver"):
+        await connection.run(time_out)
+    assert await connection.run(lambda connected: "open") == "open"
+    await connection.close()

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 from typing import Any
 
+import anyio
 import trio
 from trio.lowlevel import in_trio_run, in_trio_task
 
@@ -41,6 +42,7 @@ __all__ = [
     "open_nursery",
     "postpone_cancel_if",
     "running_loop",
+    "wait_readable",
 ]
 
 
@@ -56,6 +58,19 @@ def running_loop() -> EventLoop:
 def current_time() -> float:
     """The scheduler time in seconds. Unlike ``anyio.current_time``, it works in callbacks of asyncio, and is faster."""
     return trio.current_time() if in_trio_run() else asyncio.get_running_loop().time()
+
+
+async def wait_readable(descriptor: int, deadline: float, *, shield: bool) -> bool:
+    """Wait until a socket is readable, or until ``deadline``. Returns False if the deadline has ended the wait."""
+    if in_trio_task():
+        with trio.CancelScope(deadline=deadline, shield=shield):
+            await trio.lowlevel.wait_readable(descriptor)
+            return True
+    else:
+        with anyio.CancelScope(deadline=deadline, shield=shield):
+            await anyio.wait_readable(descriptor)
+            return True
+    return False
 
 
 def open_nursery() -> AbstractAsyncContextManager[Nursery]:

@@ -198,6 +198,15 @@ these actors.
 ``repeated`` has the actors with an ask that has a stored reply. It is materialized, because the server would otherwise
 look up all replies of the batch again for each actor."""
 
+LIST_ONE_REPLY: Final = """
+WITH replied AS NOT MATERIALIZED (
+    SELECT * FROM (VALUES (?::int, ?::text, ?::bytea, ?::bigint, ?::bigint)) AS a(n, ask, reply, keep, message)
+), repeated AS (
+    SELECT n FROM replied a WHERE (SELECT true FROM casty_reply x WHERE x.ask = a.ask)
+)
+"""
+"""Replaces `LIST_REPLIES` for a single actor with a single reply. Arrays take longer, in the node and in the server."""
+
 ROW_COLUMNS: Final = "n, kind, id, claim, revision, number, state, state_revision, last_commit, member, index_fields"
 
 # Keep NOT EXISTS, also without replies: with other conditions, the server plans a join that reads all of `casty_entity`.

@@ -20,8 +20,7 @@ import os
 import struct
 import sys
 import threading  # noqa: TID251 - for the threads of databases, which simulations refuse
-from collections.abc import Generator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from itertools import count
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -59,12 +58,14 @@ FLOCK: Final = struct.Struct("hhqqi0q")
 class FileGuard:
     """Guards the files of one connection in WAL mode. Create it after the connection has read something.
 
+    A ``with`` block guards one call of the database. It raises a `ConnectionError` if the result cannot be trusted.
+
     Parameters:
         path: the path of the database, as SQLite reports it.
     """
 
     def __init__(self, path: str) -> None:
-        self._database, self._log, self._index = paths = [Path(path + suffix) for suffix in ("", "-wal", "-shm")]
+        self._database, self._log, self._index = paths = [path + suffix for suffix in ("", "-wal", "-shm")]
         self._inodes = {each: _inode(each) for each in paths}
         if self._inodes[self._index] is None:
             raise self._stale_index()
@@ -79,23 +80,21 @@ class FileGuard:
                 if error.errno != errno.EINVAL:  # some sandboxes have no OFD locks
                     raise
 
-    def changed_files(self) -> list[Path]:
+    def changed_files(self) -> list[str]:
         """The files that were deleted or replaced."""
         return [path for path, inode in self._inodes.items() if _inode(path) != inode]
 
-    @contextmanager
-    def watch(self) -> Generator[None]:
-        """Guard one call of the database.
+    def __enter__(self) -> None:
+        self._check_files()
+        if self._locks:
+            self._locks[-1].set_probe(self._probe)
 
-        Raises:
-            ConnectionError: the result of the call cannot be trusted.
-        """
+    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+        if error_type is not None:
+            return
+
         self._check_files()
         index = self._locks[-1] if self._locks else None
-        if index is not None:
-            index.set_probe(self._probe)
-        yield
-        self._check_files()
         if index is not None and not index.is_locked(self._probe) and index.is_locked(INDEX_IN_USE):
             raise ConnectionError(
                 f"this program has opened and closed {self._index} during a transaction, which has ended SQLite's locks: "
@@ -126,7 +125,7 @@ class FileGuard:
         if self._log not in changed:
             return changed == [self._database]
         with suppress(FileNotFoundError):
-            return self._log.stat().st_size == 0
+            return Path(self._log).stat().st_size == 0
         return True
 
     def remove_log_of_moved_database(self) -> None:
@@ -137,7 +136,7 @@ class FileGuard:
         changed = self.changed_files()
         if self._database in changed:
             for path in {self._log, self._index}.difference(changed):
-                path.unlink()
+                Path(path).unlink()
 
     def release(self) -> None:
         """End the locks, so that the last connection can remove the log. Further calls do nothing."""
@@ -155,9 +154,9 @@ class FileGuard:
 _probe_numbers = count()
 
 
-def _inode(path: Path) -> Inode | None:
+def _inode(path: str) -> Inode | None:
     try:
-        status = path.stat()
+        status = os.stat(path)  # faster than `Path.stat`, and each call of the database needs six
     except FileNotFoundError:
         return None
     return status.st_dev, status.st_ino
@@ -173,13 +172,13 @@ class _TwinLock:
     _all: Final[dict[tuple[int, Inode | None], _TwinLock]] = {}  # by process, because a child inherits the descriptors
     _mutex: Final = threading.RLock()
 
-    def __init__(self, path: Path, place: Bytes) -> None:
+    def __init__(self, path: str, place: Bytes) -> None:
         self._descriptor = os.open(path, os.O_RDONLY)
         self._place = place
         self._users = 0
 
     @classmethod
-    def acquire(cls, path: Path, place: Bytes) -> _TwinLock:
+    def acquire(cls, path: str, place: Bytes) -> _TwinLock:
         with cls._mutex:
             key = os.getpid(), _inode(path)
             lock = cls._all[key] = cls._all.get(key) or cls(path, place)

@@ -20,6 +20,9 @@ A larger commit could reach the time limit of the store in each attempt, althoug
 
 def combine(changes: list[Outcome]) -> Outcome:
     """Combine the outcomes of one commit: all events and messages, and the last state and timers."""
+    if len(changes) == 1:
+        return changes[0]
+
     total = Outcome(changes[-1].revision, erases_until=changes[0].erases_until)
     events: list[bytes] = []
     tags: list[tuple[str, ...]] = []

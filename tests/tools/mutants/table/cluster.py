@@ -43,7 +43,7 @@ MUTANTS = [
         "C5-store",
         "a busy event loop never waits for the thread of its database",
         "stores/test_database_thread.py::test_late_call_gets_short_turns_at_growing_intervals",
-        ("DatabaseThread.call", "anyio.move_on_after(delay)", "anyio.move_on_after(None)"),
+        ("DatabaseThread.call", "min(now + delay, deadline)", "deadline"),
     ),
     mutant(
         "C5-openings",
