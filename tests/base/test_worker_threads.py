@@ -10,12 +10,14 @@ import threading
 import weakref
 from contextlib import suppress
 from contextvars import ContextVar
+from pathlib import Path
 from types import FrameType
 
 import anyio
 import pytest
 import trio
 
+import casty_trio
 from casty_trio._base.event_loop.worker_threads import has_worker_thread, monitor_worker_threads
 from tests.helpers.event_loops import only_on_asyncio, only_on_trio
 
@@ -135,3 +137,10 @@ async def test_thread_of_trio_is_found_from_the_call_until_its_function_ends(
             assert has_worker_thread(owner, stop) == is_found
         finally:
             may_go_on.set()
+
+
+def test_only_code_that_inspects_its_own_thread_reads_local_variables() -> None:
+    """Without the GIL, reading those of another thread can crash Python. The watchdog has frames of another thread."""
+    sources = Path(casty_trio.__file__).parent.rglob("*.py")
+    readers = {each.name for each in sources if ".f_locals" in each.read_text(encoding="utf-8")}
+    assert readers == {"_mistake_finder.py", "message_types.py", "middleware.py", "worker_threads.py"}

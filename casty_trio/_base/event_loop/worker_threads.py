@@ -48,7 +48,8 @@ def monitor_worker_threads() -> None:
     monitoring.register_callback(tool, events.PY_RETURN, _unregister)
     for owner, names in JOB_FUNCTIONS.items():
         with suppress(ImportError, AttributeError, StopIteration):  # a later release must not keep a node from starting
-            method = next(filter(None, map(vars(resolve_name(owner)).get, names)))
+            cls: object = resolve_name(owner)
+            method = next(getattr(cls, name) for name in names if hasattr(cls, name))
             monitoring.set_local_events(tool, inspect.unwrap(method).__code__, events.LINE | events.PY_RETURN)
 
 
