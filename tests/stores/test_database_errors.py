@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import sqlite3
-from contextlib import closing
+from collections.abc import Generator
+from contextlib import closing, contextmanager
 from pathlib import Path
+from random import Random
 from typing import Any, LiteralString
 
 import anyio
@@ -14,10 +16,10 @@ import pytest
 from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors
 from casty_trio._stores.records import StateClaim, StateCommit, StoredMessage
 from casty_trio._wire.serialization.stored.state_codec import encode
-from casty_trio.events import DeadLetter
+from casty_trio.events import DeadLetter, StoreUnavailable
 from casty_trio.stores import PostgresStore, SqliteStore, StateStore
 from tests.helpers.event_loops import long_on_asyncio
-from tests.stores.postgres import new_database, query
+from tests.stores.postgres import new_database, postgres_server, query
 
 pytestmark = [pytest.mark.anyio, long_on_asyncio]
 
@@ -71,6 +73,39 @@ async def test_only_errors_of_postgres_about_data_are_refusals() -> None:
     assert found == CONDITIONS
 
 
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "ALTER SEQUENCE casty_event_position MAXVALUE 2",
+        "SELECT setval('casty_message_position_seq', 9223372036854775807)",
+        "INSERT INTO casty_message (position, kind, id, message, name, due) VALUES (1, '', 'other', '', '', now())",
+        "DELETE FROM casty_head",
+    ],
+    ids=["sequence too short", "sequence used up", "sequence behind its table", "no head"],
+)
+async def test_position_that_postgres_cannot_generate_is_no_refusal(statement: str) -> None:
+    database = new_database()
+    store = PostgresStore(database)
+    await store.open()
+    await store.claim([CLAIM])
+    query(database, statement)
+    with pytest.raises((psycopg.DataError, psycopg.IntegrityError)) as caught:
+        await store.commit([StateCommit(CLAIM, 0, 1, events=(b"1",), tags=((),), messages=(StoredMessage("", "a", b"1"),))])
+    await store.close()
+    assert not store.is_refusal(caught.value)
+
+
+async def test_value_that_is_too_large_for_an_index_of_postgres_is_a_refusal() -> None:
+    """It has the same code as the stop before a wraparound."""
+    database = new_database()
+    store = PostgresStore(database)
+    await store.open()
+    await store.claim([CLAIM])
+    query(database, "CREATE INDEX ON casty_entity (state)")
+    assert await is_refused(store, Random(1).randbytes(10_000))
+    await store.close()
+
+
 async def test_lost_connection_to_postgres_is_no_refusal() -> None:
     database = new_database()
     store = PostgresStore(database)
@@ -103,6 +138,29 @@ async def test_only_errors_of_sqlite_about_data_are_refusals(tmp_path: Path, sta
     await store.close()
 
 
+async def test_schema_that_sqlite_cannot_read_is_no_refusal(tmp_path: Path) -> None:
+    store = SqliteStore(tmp_path / "state.db")
+    await store.open()
+    await store.claim([CLAIM])
+    with closing(sqlite3.connect(tmp_path / "state.db")) as application:
+        application.executescript(
+            "CREATE TABLE orders (id); PRAGMA writable_schema = ON; "
+            "UPDATE sqlite_master SET sql = sql || ' WITH SYNTAX OF TOMORROW' WHERE name = 'orders'"
+        )
+    assert not await is_refused(store)
+    await store.close()
+
+
+@pytest.mark.parametrize("kind", ["sqlite", "postgres"])
+async def test_text_that_cannot_be_encoded_is_a_refusal(kind: str, tmp_path: Path) -> None:
+    store = PostgresStore(new_database()) if kind == "postgres" else SqliteStore(tmp_path / "state.db")
+    await store.open()
+    with pytest.raises(UnicodeError) as caught:
+        await store.claim([StateClaim("", "\ud800", 1)])
+    await store.close()
+    assert store.is_refusal(caught.value)
+
+
 def diary() -> Behavior[str | ActorRef[str]]:
     def on_command(ctx: ActorContext[str | ActorRef[str]], text: str, message: str | ActorRef[str]) -> str:
         if isinstance(message, str):
@@ -111,6 +169,35 @@ def diary() -> Behavior[str | ActorRef[str]]:
         return text
 
     return Behaviors.durable_state(initial_state="", on_command=on_command, entity_id="diary")
+
+
+@contextmanager
+def near_wraparound(database: str) -> Generator[None]:
+    """Give a table an age of almost 2**31 transactions, and lock it against the vacuum that would end the server's stop."""
+    query(database, "CREATE TABLE old (); CREATE TABLE other ()")
+    [(oldest,)] = query(database, "SELECT txid_current() + 2147483648 + 100000")
+    with psycopg.connect(database) as blocker:
+        blocker.execute("LOCK old IN SHARE UPDATE EXCLUSIVE MODE")
+        query(database, f"UPDATE pg_class SET relfrozenxid = '{oldest}' WHERE relname = 'old'")
+        query(database, f"UPDATE pg_database SET datfrozenxid = '{oldest - 1}' WHERE datname = current_database()")
+        query(database, "VACUUM other")  # computes the limit again
+        yield
+    query(database, "VACUUM FREEZE old")
+
+
+async def test_actor_waits_while_postgres_prevents_a_wraparound(caplog: pytest.LogCaptureFixture) -> None:
+    """D5."""
+    with postgres_server(fsync=False) as server, anyio.fail_after(60):
+        async with ActorSystem(store=PostgresStore(server.get_uri())) as system, system.events(StoreUnavailable) as outages:
+            actor = system.spawn(diary())
+            actor.tell("a")
+            assert await system.ask(actor, lambda reply_to: reply_to, timeout=30) == "a"
+            with near_wraparound(server.get_uri()):
+                actor.tell("b")
+                await anext(outages)
+            assert await system.ask(actor, lambda reply_to: reply_to, timeout=30) == "ab"
+    assert "wraparound" in caplog.text
+    assert "refuses some data" not in caplog.text
 
 
 def limit_states_in_sqlite(folder: Path) -> None:
