@@ -376,6 +376,7 @@ async def test_api_serves_each_query_of_the_inspector(entity_system: TestSystem)
     [
         ("GET entity?type=Safe", 400, "are: type, id"),
         ("GET top?limit=many", 400, "limit"),
+        ("GET workflows?since=yesterday", 400, "2030-01-31T14:30:00Z"),
         ("GET top?limit=0", 400, "limit must be"),
         ("POST drain?node=nobody", 409, "nobody"),
     ],
