@@ -30,7 +30,7 @@ EXAMPLES = Path(__file__).parents[2] / "examples"
 NURSERIES = EXAMPLES / "nurseries"
 ONLY_TRIO = {EXAMPLES / "shipping_under_faults.py", *NURSERIES.glob("*.py")}
 ONLY_ASYNCIO = {EXAMPLES / "guides" / "database_pool.py", *(EXAMPLES / "agent_libraries").glob("*.py")}
-ENDLESS = {EXAMPLES / "chat", EXAMPLES / "dashboard", EXAMPLES / "imports"}  # they have tests of their own
+ENDLESS = {EXAMPLES / name for name in ("chat", "dashboard", "imports", "room")}  # they have tests of their own
 
 
 def programs() -> Iterator[Path]:
