@@ -11,10 +11,10 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Sized
 from contextlib import closing
 from enum import Enum, auto
-from typing import Any, Final
+from typing import Final
 
 from anyio.lowlevel import checkpoint
 
@@ -22,6 +22,9 @@ from casty_trio._actors.base_runtime import BaseRuntime
 from casty_trio._base.event_loop import ParkingLot, current_time
 
 POLL_INTERVAL: Final = 1.0
+
+MAX_EXCHANGE_WAIT: Final = 0.1
+"""Seconds for which other tasks wait for an exchange. A worker that hangs must not hold them up."""
 
 BACK_OFF_FACTOR: Final = 10
 MAX_BACK_OFF: Final = 0.02
@@ -45,19 +48,18 @@ class ExchangeTimer:
         current: the trigger of the exchange that is under way; None between exchanges.
         is_woken: whether a hint has arrived since the last exchange has started.
         polls: the number of polls that have ended.
-        exchange_ended: wakes all its tasks after each exchange.
     """
 
     def __init__(self, runtime: BaseRuntime) -> None:
         self.current: Trigger | None = None
         self.is_woken = False
         self.polls = 0
-        self.exchange_ended = ParkingLot()
         self._runtime = runtime
         self._poll_at = -math.inf
         self._back_off_until = -math.inf
         self._due_at = math.inf
         self._wakeup = ParkingLot()
+        self._ended = ParkingLot()
 
     @property
     def is_searching(self) -> bool:
@@ -84,13 +86,14 @@ class ExchangeTimer:
         """Delay further hints after an empty exchange that has taken ``wasted`` seconds. 0 ends the back-off."""
         self._back_off_until = current_time() + min(BACK_OFF_FACTOR * wasted, MAX_BACK_OFF)
 
-    async def wait(self, commits: Mapping[Any, int]) -> None:
-        """Wait for a hint, a due time, or an item in ``commits``."""
-        if not (commits or self.is_woken):
+    async def wait(self, commits: Sized, runs: Sized) -> None:
+        """Wait for a hint, a due time, or an item in ``commits``. ``runs`` are all that could commit."""
+        if is_idle := not (commits or self.is_woken):
             await self._park_until(min(self._poll_at, self._due_at))
         while not commits and current_time() < (end := min(self._back_off_until, self._poll_at, self._due_at)):
             await self._park_until(end)
-        await checkpoint()  # further runs may join this exchange
+        if not is_idle or len(runs) > len(commits):
+            await checkpoint()  # further runs may join this exchange
 
     def start_exchange(self) -> Trigger:
         """Use up the collected reasons. A reason that arrives during the exchange leads to another one."""
@@ -109,8 +112,13 @@ class ExchangeTimer:
         if self.current is Trigger.POLL:
             self.polls += 1
         self.current = None
-        if self.exchange_ended:
-            self.exchange_ended.unpark_all()
+        if self._ended:
+            self._ended.unpark_all()
+
+    async def wait_for_exchange(self) -> None:
+        """Wait for the end of the current or the next exchange, for at most `MAX_EXCHANGE_WAIT` seconds."""
+        with closing(self._runtime.call_later(MAX_EXCHANGE_WAIT, self._ended.unpark_all)):
+            await self._ended.park()
 
     async def _park_until(self, time: float) -> None:
         with closing(self._runtime.call_later(max(0.0, time - current_time()), self.wake)):
