@@ -373,6 +373,25 @@ async def test_value_that_a_method_sets_reaches_neither_its_caller_nor_the_next_
     assert seen == ["nobody"] * 3
 
 
+async def test_constructor_of_an_entity_has_no_values_in_any_call():
+    @dataclass
+    class Visits:
+        count: int = 0
+
+    class Door(Entity[Visits]):
+        def __init__(self) -> None:
+            self.builder = USER.get("nobody")
+
+        async def knock(self) -> list[str]:
+            return [self.builder, USER.get()]
+
+    async with TestSystem() as system:
+        system.serve(Door)
+        for user in ("ann", "bob"):
+            with USER.set(user):
+                assert await system.entity(Door, "front").knock() == ["nobody", user]
+
+
 async def test_clients_carry_values_and_get_the_error_for_a_missing_one():
     def blocking(address):
         with SyncClient([address], "app") as client, USER.set("bob"):
