@@ -12,7 +12,7 @@ from tests.sim.planted import PLANTED, Bug
 @pytest.mark.long
 @pytest.mark.parametrize("bug", PLANTED, ids=lambda bug: bug.name)
 def test_planted_bug_is_found(bug: Bug) -> None:
-    """C1, C2, C4, C5, C6, L4, W5, K1, S1, S2, S3, S6, S7, D11, D13, D17, D19: breaking a guarantee violates an invariant."""
+    """C1, C2, C4, C5, C6, L4, L44, W5, K1, S1, S2, S3, S6, S7, D11, D13, D17, D19: each bug violates an invariant."""
     error = bug.run(bug.seed)
     assert error is not None, f"seed {bug.seed} does not find it any more: look for another one with tests.sim.planted"
     assert error.invariant == bug.invariant
