@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from casty_trio._actors.subscriptions import local_receptionist
+from casty_trio._actors.services import local_receptionist
 from tests.helpers.fault_plans.faults import Leave
 from tests.helpers.fault_plans.observer import InvariantError
 from tests.helpers.fault_plans.plan import Plan

@@ -12,7 +12,7 @@ from typing import Any
 from casty_trio._actors.base_runtime import BaseRuntime
 from casty_trio._actors.local_refs import AdapterRef, LocalRef
 from casty_trio._actors.pool import PoolWorker
-from casty_trio._actors.subscriptions.service_ref import ServiceRef
+from casty_trio._actors.services.service_ref import ServiceRef
 from casty_trio._base.refs.ref import ActorRef
 from casty_trio._wire.serialization.types.method_calls import MethodCall
 

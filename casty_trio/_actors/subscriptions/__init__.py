@@ -1,4 +1,4 @@
-"""The event stream, the receptionist and the topics of one system.
+"""The event stream and the topics of one system.
 
-Start with `event_stream`. For messages by service key, read `service_ref`, and then `instance_choice` and `service_backlog`.
+Start with `event_stream`. `actor_entries` and `buffered_iterators` also serve the subscriptions to services.
 """

@@ -8,7 +8,7 @@ from typing import Final
 
 import anyio
 
-from casty_trio._actors.subscriptions.local_receptionist import next_report
+from casty_trio._actors.services.local_receptionist import next_report
 from casty_trio._base.interfaces.member import Member, MemberStatus
 from casty_trio._base.refs.address import ActorAddress
 from casty_trio._cluster.membership.machine_driver import WakeupTimer

@@ -26,7 +26,7 @@ from casty_trio._actors.asks.retries import (
     after_repetition,
 )
 from casty_trio._actors.reply_slot import ReplySlot
-from casty_trio._actors.subscriptions.instance_choice import Instance, InstanceChoice, MessageKind
+from casty_trio._actors.services.instance_choice import Instance, InstanceChoice, MessageKind
 from casty_trio._base.deadlines import ScheduledCall
 from casty_trio._base.held_calls import HeldCall
 from casty_trio._base.interfaces.services import ServiceKey, check_key
@@ -38,7 +38,7 @@ from casty_trio.errors import AskError, OutcomeUnknownError, SystemClosedError, 
 
 if TYPE_CHECKING:
     from casty_trio._actors.base_runtime import BaseRuntime
-    from casty_trio._actors.subscriptions.local_receptionist import LocalReceptionist
+    from casty_trio._actors.services.local_receptionist import LocalReceptionist
 
 RETRY_DELAY: Final = 1.0
 """Seconds after which a waiting ask tries the listed instances again, and notices a shutdown or a silent node."""

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import anyio
 
 from casty_trio._actors.reply_slot import ReplySlot
-from casty_trio._actors.subscriptions.instance_choice import Instance, InstanceChoice, has_room
+from casty_trio._actors.services.instance_choice import Instance, InstanceChoice, has_room
 from casty_trio._base.refs.ref import ActorRef
 from casty_trio._base.refs.service_message import ServiceMessage
 from casty_trio.errors import AskError, MailboxFullError, UsageError

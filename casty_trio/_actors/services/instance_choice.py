@@ -16,7 +16,7 @@ from casty_trio.errors import CircularAskError
 
 if TYPE_CHECKING:
     from casty_trio._actors.base_runtime import BaseRuntime
-    from casty_trio._actors.subscriptions.local_receptionist import LocalReceptionist
+    from casty_trio._actors.services.local_receptionist import LocalReceptionist
 
 TOLERATED_ASKS: Final = 2
 """So many open asks do not make an instance busy. Otherwise, one long poll would move all other calls to other instances."""
