@@ -6,6 +6,7 @@ import stat
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, closing
+from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, LiteralString, cast
 from unittest.mock import patch
@@ -19,7 +20,15 @@ from trio.testing import MockClock
 from casty_trio._base.errors import StoreLayoutError
 from casty_trio._stores import sql_store
 from casty_trio._stores.postgres.state_sql import DELETE
-from casty_trio._stores.records import FailedMessage, StateClaim, StateCommit, StoredEvent, StoredMessage, StoredState
+from casty_trio._stores.records import (
+    FailedMessage,
+    StateClaim,
+    StateCommit,
+    StoredEvent,
+    StoredMessage,
+    StoredReply,
+    StoredState,
+)
 from casty_trio._stores.sql_store import SqlStore
 from casty_trio._stores.sqlite import database as sqlite_database
 from casty_trio._stores.sqlite.database import Database
@@ -652,10 +661,16 @@ def committing(**change: Any) -> Callable[[PostgresStore, list[StateClaim]], Awa
     return lambda store, claims: store.commit([StateCommit(claim, 1, **change) for claim in claims])
 
 
+def commit_replies(store: PostgresStore, claims: list[StateClaim]) -> Awaitable[object]:
+    return store.commit([StateCommit(claim, 1, replies=(StoredReply(f"ask {next(ASKS)}", b""),)) for claim in claims])
+
+
+ASKS = count()
 OPEN = (("status", b"open"),)
 
 CALLS: dict[str, Callable[[PostgresStore, list[StateClaim]], Awaitable[object]]] = {
     "state": committing(state=b"", state_revision=1),
+    "reply": commit_replies,
     "handled": committing(handled=(1,)),
     "failed": committing(failed=(FailedMessage(1, 1.0),)),
     "cancelled": committing(cancelled=("timer",)),
@@ -676,6 +691,7 @@ INSERT INTO casty_entity SELECT 'account', n::text, 0, 0, 0, 1 FROM generate_ser
 UPDATE casty_entity SET state = '', index_fields = '' WHERE id < 'a';
 INSERT INTO casty_index SELECT kind, id, 'status', {term} || id::bytea FROM casty_entity WHERE id < 'a';
 INSERT INTO casty_running SELECT 'account', n::text, n FROM generate_series(1, 3000) n;
+INSERT INTO casty_reply (ask, reply, at) SELECT n::text, '', 0 FROM generate_series(1, 3000) n;
 INSERT INTO casty_message (kind, id, message, name, due)
 SELECT 'account', n::text, '', 'timer', now() + n % 2 * interval '1 day' FROM generate_series(1, 3000) n;
 """

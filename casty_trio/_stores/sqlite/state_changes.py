@@ -56,6 +56,19 @@ SELECT kind, id, revision,
 FROM casty_entity e WHERE empty_since < {AGE_COUNTER} - ? LIMIT ?
 """
 
+# Only an empty row has `empty_since`, so the index of that column costs busy actors nothing.
+UPDATE_ROW: Final = f"""
+UPDATE casty_entity SET revision = ?, last_commit = ?,
+    empty_since = CASE WHEN ? AND (? OR (revision = ? AND empty_since IS NOT NULL)) THEN {AGE_COUNTER} END
+"""
+
+# The claim keeps out a previous owner. `last_commit` differs if the database has lost commits.
+HOLDS_CLAIM: Final = "kind = ? AND id = ? AND claim = ? AND ? IN (-1, last_commit)"
+
+SET_REVISION: Final = f"{UPDATE_ROW} WHERE {HOLDS_CLAIM}"
+SET_STATE: Final = f"{UPDATE_ROW}, state = ?, state_revision = ? WHERE {HOLDS_CLAIM} AND index_fields IS ?"
+SET_STATE_AND_FIELDS: Final = f"{UPDATE_ROW}, state = ?, state_revision = ?, index_fields = ? WHERE {HOLDS_CLAIM}"
+
 SET_ENTRY: Final = """
 INSERT INTO casty_index (kind, id, field, entry) VALUES (?, ?, ?, ?)
 ON CONFLICT DO UPDATE SET entry = excluded.entry WHERE entry <> excluded.entry
@@ -122,12 +135,14 @@ def commit_all(database: sqlite3.Connection, commits: Sequence[StateCommit]) -> 
     accepted: list[bool] = []
     replies: list[StoredReply] = []
     for commit in commits:
-        is_repeated = any(each.ask_id in replied and not each.replaces for each in commit.replies)
-        accepted.append(commit.claim.member not in down and not is_repeated and _commit(database, commit))
-        if accepted[-1]:
-            replies += commit.replies
+        repeated = [each for each in commit.replies if each.ask_id in replied and not each.replaces]
+        is_accepted = commit.claim.member not in down and not repeated and _commit(database, commit)
+        accepted.append(is_accepted)
+        if is_accepted:
             # The replies are only inserted below, but have to refuse a later commit of this batch for the same ask.
-            replied.update(each.ask_id for each in commit.replies)
+            for each in commit.replies:
+                replies.append(each)
+                replied.add(each.ask_id)
 
     for rows in _parts(replies):
         marks = ", ".join(["(?, ?, ?, ?)"] * len(rows))
@@ -145,25 +160,17 @@ def _change_row(database: sqlite3.Connection, commit: StateCommit) -> bool:
     """Change the row of an actor and its index. Returns whether the commit is accepted."""
     claim = commit.claim
     key = (claim.kind, claim.entity_id)
-
-    # Only an empty row has `empty_since`, so the index of that column costs busy actors nothing.
-    is_empty = "? AND (? OR (revision = ? AND empty_since IS NOT NULL))"
-    changes = f"revision = ?, last_commit = ?, empty_since = CASE WHEN {is_empty} THEN {AGE_COUNTER} END"
     sets_state = commit.state_revision == commit.revision
-    values: list[object] = [commit.revision, commit.number, commit.state is None, sets_state, commit.revision]
-
-    # The claim keeps out a previous owner. `last_commit` differs if the database has lost commits.
-    is_owner = "kind = ? AND id = ? AND claim = ? AND ? IN (-1, last_commit)"
+    values = commit.revision, commit.number, commit.state is None, sets_state, commit.revision
     owner = *key, claim.number, commit.last_commit
     if commit.state_revision == UNCHANGED:
-        return bool(database.execute(f"UPDATE casty_entity SET {changes} WHERE {is_owner}", (*values, *owner)).rowcount)
+        return bool(database.execute(SET_REVISION, (*values, *owner)).rowcount)
 
-    update = f"UPDATE casty_entity SET {changes}, state = ?, state_revision = ?"
-    values += [commit.state, commit.state_revision]
+    state = commit.state, commit.state_revision
     fields = commit.index_fields
     # SQLite writes an index again if a statement sets its column, even to the same value.
-    if not database.execute(f"{update} WHERE {is_owner} AND index_fields IS ?", (*values, *owner, fields)).rowcount:
-        if not database.execute(f"{update}, index_fields = ? WHERE {is_owner}", (*values, fields, *owner)).rowcount:
+    if not database.execute(SET_STATE, (*values, *state, *owner, fields)).rowcount:
+        if not database.execute(SET_STATE_AND_FIELDS, (*values, *state, fields, *owner)).rowcount:
             return False
         database.execute("DELETE FROM casty_index WHERE kind = ? AND id = ?", key)
 
@@ -187,14 +194,22 @@ def add_index_entries(
 
 
 def _commit(database: sqlite3.Connection, commit: StateCommit) -> bool:
-    key = (commit.claim.kind, commit.claim.entity_id)
     if not _change_row(database, commit):
         return False
 
     if commit.erases_until:
         # The past is erased first, because the events and messages of this commit have to stay.
-        _erase(database, key, commit.erases_until)
+        _erase(database, (commit.claim.kind, commit.claim.entity_id), commit.erases_until)
+    if commit.events:
+        _add_events(database, commit)
+    _commit_messages(database, commit)
+    if commit.started or commit.stopped:
+        _commit_running(database, commit)
+    return True
 
+
+def _add_events(database: sqlite3.Connection, commit: StateCommit) -> None:
+    key = (commit.claim.kind, commit.claim.entity_id)
     first = commit.revision - len(commit.events) + 1
     for revision, (event, tags) in enumerate(zip(commit.events, commit.tags, strict=True), first):
         insert = "INSERT INTO casty_event (kind, id, revision, at, event) VALUES (?, ?, ?, ?, ?)"
@@ -203,20 +218,13 @@ def _commit(database: sqlite3.Connection, commit: StateCommit) -> bool:
             "INSERT OR IGNORE INTO casty_tag (tag, position) VALUES (?, ?)", [(tag, position) for tag in tags]
         )
 
-    _commit_messages(database, commit)
-    _commit_running(database, commit)
-    return True
-
 
 def _commit_running(database: sqlite3.Connection, commit: StateCommit) -> None:
     claim = commit.claim
-    if commit.started:
-        started = [(claim.kind, each, hash_of(each)) for each in commit.started]
-        database.executemany("INSERT OR IGNORE INTO casty_running (kind, id, hash) VALUES (?, ?, ?)", started)
-    if commit.stopped:
-        database.executemany(
-            "DELETE FROM casty_running WHERE kind = ? AND id = ?", [(claim.kind, each) for each in commit.stopped]
-        )
+    started = [(claim.kind, each, hash_of(each)) for each in commit.started]
+    database.executemany("INSERT OR IGNORE INTO casty_running (kind, id, hash) VALUES (?, ?, ?)", started)
+    stopped = [(claim.kind, each) for each in commit.stopped]
+    database.executemany("DELETE FROM casty_running WHERE kind = ? AND id = ?", stopped)
 
 
 def _commit_messages(database: sqlite3.Connection, commit: StateCommit) -> None:

@@ -72,13 +72,15 @@ class MemoryLimit:
     Attributes:
         max_bytes: the limit.
         unchecked: the length up to which a body needs no check.
+        unchecked_scalar: the same for a body that is a single string, blob or number.
     """
 
-    __slots__ = ("_setting", "max_bytes", "unchecked")
+    __slots__ = ("_setting", "max_bytes", "unchecked", "unchecked_scalar")
 
     def __init__(self, max_bytes: float, setting: str) -> None:
         self.max_bytes: float = max_bytes
         self.unchecked: float = max_bytes / (MAX_CONTAINER + MAX_GROWTH)
+        self.unchecked_scalar: float = (max_bytes - MAX_CONTAINER) / 4  # one emoji makes each character take four bytes
         self._setting = setting
 
     def for_mailbox(self, max_bytes: float | None) -> MemoryLimit:

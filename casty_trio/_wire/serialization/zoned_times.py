@@ -12,9 +12,9 @@ import re
 from collections.abc import Callable, Iterable
 from datetime import UTC, datetime, time
 from enum import Enum
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import chain
-from operator import attrgetter, itemgetter
+from operator import attrgetter, is_not_none, itemgetter
 from typing import Any, Final
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
@@ -155,13 +155,13 @@ class ZoneTests:
         match info.kind:
             case TypeKind.DATA | TypeKind.ROW:
                 get = attrgetter(info.fields[number].name) if info.fields else itemgetter(number)
-                return lambda values: map(get, values)
+                return partial(map, get)
             case TypeKind.DICT if number == 1:
                 return lambda values: chain.from_iterable(each.values() for each in values)
             case TypeKind.DICT | TypeKind.ITEMS:
                 return chain.from_iterable
             case TypeKind.OPTIONAL:
-                return lambda values: [each for each in values if each is not None]
+                return partial(filter, is_not_none)
             case _:  # a plain union has at most one member that is an array, and one that is a map
                 cls = self._inspector.info(info.parts[number]).cls
                 classes = (list, tuple, set, frozenset) if cls in (list, tuple, set, frozenset) else cls

@@ -13,11 +13,7 @@ MUTANTS = [
         "D2",
         "the store accepts a change of the previous owner",
         "durable/engine/test_durable_state.py::test_second_owner_stops_the_first",
-        (
-            "_change_row",
-            "'kind = ? AND id = ? AND claim = ? AND ? IN (-1, last_commit)'",
-            "'kind = ? AND id = ? AND ? IS NOT NULL AND ? IS NOT NULL'",
-        ),
+        ("HOLDS_CLAIM", "claim = ? AND ? IN (-1, last_commit)", "? IS NOT NULL AND ? IS NOT NULL"),
     ),
     mutant(
         "D2-late-claim",
