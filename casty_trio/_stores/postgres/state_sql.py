@@ -7,7 +7,7 @@ from typing import Final
 from casty_trio._stores.age import AGE_COUNTER
 from casty_trio._stores.layout import Migrations
 from casty_trio._stores.postgres.runs import RUN_FUNCTIONS, RUN_TABLES
-from casty_trio._stores.records import LAST_POSITION
+from casty_trio._stores.records import LAST_POSITION, MAX_DELAY
 from casty_trio._stores.runs.tables import LAST_NUMBER
 from casty_trio._stores.sql_store import (
     COUNT_FAILURE,
@@ -365,7 +365,7 @@ CHANGE_MESSAGES: Final = f"""
 ), sent AS (
     INSERT INTO casty_message (kind, id, message, name, channel, due)
     SELECT w.kind, w.id, w.message, w.name, nullif(w.channel, 0),
-        now() + least(coalesce(nullif(w.due, 'NaN') - {NOW}, w.delay), 1e11) * interval '1 second' -- a limit of timestamptz
+        now() + least(coalesce(nullif(w.due, 'NaN') - {NOW}, w.delay), {MAX_DELAY}) * interval '1 second'
     FROM unnest(?::int[], ?::int[], ?::text[], ?::text[], ?::bytea[], ?::text[], ?::bigint[], ?::float8[], ?::float8[])
         AS w(m, n, kind, id, message, name, channel, due, delay)
     JOIN accepted USING (n) ORDER BY w.m
