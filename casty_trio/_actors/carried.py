@@ -89,9 +89,7 @@ class Carried[T]:
 
         values = {**current_values.get(), self.name: encoded}
         check_carried(values)
-        token = current_values.set(values)
-        enter_values(values)
-        return CarriedToken(self.name, token)
+        return CarriedToken(self.name, values, enter_values(values))
 
     def filter(self, record: logging.LogRecord) -> bool:
         """Let ``handler.addFilter(REQUEST_ID)`` add the encoded value to each record; ``-`` if there is none."""
@@ -111,17 +109,23 @@ class Carried[T]:
 class CarriedToken:
     """The result of `Carried.set`. The end of its ``with`` block restores the previous value."""
 
-    __slots__ = ("_name", "_token")
+    __slots__ = ("_name", "_token", "_values")
 
-    def __init__(self, name: str, token: Token[dict[str, str]]) -> None:
+    def __init__(self, name: str, values: dict[str, str], token: Token[dict[str, str]]) -> None:
         self._name = name
+        self._values = values
         self._token = token
 
     def __enter__(self) -> None:
         return None
 
     def __exit__(self, *error: object) -> None:
-        others = {name: value for name, value in current_values.get().items() if name != self._name}
+        values = current_values.get()
         current_values.reset(self._token)  # raises in another task, which must not get the previous value
+        if values is self._values:
+            return
+
+        # The block has set other values, which stay.
+        others = {name: value for name, value in values.items() if name != self._name}
         before = current_values.get()
         current_values.set({**others, self._name: before[self._name]} if self._name in before else others)
