@@ -2,6 +2,8 @@
 
 # ruff: noqa: F401 - pytest collects the imported tests and fixtures
 
+from pathlib import Path
+
 import pytest
 
 from tests.base.test_tcp import (
@@ -20,3 +22,9 @@ from tests.wire.transport.test_real_sockets import (
 )
 
 pytestmark = pytest.mark.anyio
+
+
+@pytest.fixture(autouse=True)
+def on_windows_drive(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Under Wine, the repository is on a drive that has the ``/dev/fd`` of Linux, where a node would read its key."""
+    monkeypatch.chdir(tmp_path)
