@@ -77,6 +77,22 @@ async def test_subscription_reports_each_change_of_a_service(node: NodeInThread,
         assert [each.ref.address.name for each in client.lookup(KEY).instances] == ["second"]
 
 
+async def test_lookup_gives_the_same_listing_with_and_without_await(node: NodeInThread) -> None:
+    await ServiceActors(node).start("first")
+    async with ClusterClient([("127.0.0.1", node.port)], NAME) as client:
+        listing = await client.lookup(KEY)
+        assert [each.ref.address.name for each in listing.instances] == ["first"]
+        assert listing == client.lookup(KEY)
+
+
+async def test_awaited_lookup_is_a_checkpoint(node: NodeInThread) -> None:
+    async with ClusterClient([("127.0.0.1", node.port)], NAME) as client:
+        with anyio.CancelScope() as scope:
+            scope.cancel()
+            await client.lookup(KEY)
+        assert scope.cancelled_caught
+
+
 async def test_published_messages_reach_each_subscriber_once_in_order(node: NodeInThread, anyio_backend_name: str) -> None:
     """P2: on Trio and on asyncio."""
     assert sniffio.current_async_library() == anyio_backend_name

@@ -11,7 +11,7 @@ import anyio
 import pytest
 from trio.testing import MockClock
 
-from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors
+from casty_trio import ActorContext, ActorRef, ActorSystem, Behavior, Behaviors, Listing, ServiceKey
 from casty_trio.errors import SettingsError, UsageError
 from casty_trio.testing import Simulation, TestProbe, simulate, wait_all_tasks_blocked
 
@@ -56,6 +56,14 @@ async def test_expect_accepts_values_classes_unions_and_predicates() -> None:
         assert await probe.expect(lambda change: change.amount > 2) == Added(3)
         assert probe.received == tuple(map(Added, range(4)))
         assert repr(probe) == "<TestProbe /probe: 0 wait of 4>"
+
+
+async def test_predicate_may_return_a_listing_although_that_is_awaitable() -> None:
+    async with ActorSystem("test") as system:
+        probe: TestProbe[Listing[str]] = TestProbe(system, "probe")
+        probe.ref.tell(await system.lookup(ServiceKey[str]("nothing")))
+        with pytest.raises(AssertionError):  # an empty listing is false
+            await probe.expect(lambda listing: listing)
 
 
 async def is_paid(message: object) -> bool:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Any, Generic, TypeVar
+from collections.abc import Generator
+from typing import Any, Generic, Self, TypeVar
 
 import msgspec
+from anyio.lowlevel import checkpoint
 
 from casty_trio._base.refs.address import ActorAddress
 from casty_trio._base.refs.ref import ActorRef
@@ -60,6 +62,11 @@ class Listing(msgspec.Struct, Generic[M], frozen=True):
 
     def __bool__(self) -> bool:
         return bool(self.instances)
+
+    def __await__(self) -> Generator[Any, None, Self]:
+        """Return this listing after a checkpoint, so that ``await client.lookup(key)`` works as it does on a node."""
+        yield from checkpoint().__await__()
+        return self
 
 
 class Register(msgspec.Struct, Generic[M], frozen=True):
