@@ -253,7 +253,9 @@ class ClusterView:
                 broken_links=() if part is None else part.broken_links,
             )
 
-        return ClusterDetail(self._runtime.name, self._runtime.node_id, tuple(map(in_detail, members)), parts.silent)
+        # A member knows only the losses since its own start. The latest time of each node id comes last, and so is kept.
+        lost = dict(sorted(each for part in parts.of.values() for each in part.lost.items()))
+        return ClusterDetail(self._runtime.name, self._runtime.node_id, tuple(map(in_detail, members)), parts.silent, lost)
 
     async def _drain(self, request: requests.Drain) -> None:
         drained = self._named(request.node)

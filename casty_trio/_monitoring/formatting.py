@@ -1,5 +1,6 @@
-"""Numbers and durations as text for people."""
+"""Numbers, dates and durations as text for people."""
 
+from datetime import UTC, datetime
 from typing import Final
 
 type Units = tuple[tuple[str, float], ...]
@@ -7,6 +8,11 @@ type Units = tuple[tuple[str, float], ...]
 
 DURATIONS: Final[Units] = (("d", 86400.0), ("h", 3600.0), ("min", 60.0), ("s", 1.0), ("ms", 1e-3), ("µs", 1e-6))
 SIZES: Final[Units] = (("TB", 1e12), ("GB", 1e9), ("MB", 1e6), ("kB", 1e3), ("B", 1.0))
+
+
+def date(moment: float) -> str:
+    """The day and the minute of a moment, in UTC."""
+    return f"{datetime.fromtimestamp(moment, UTC):%Y-%m-%d %H:%M}"
 
 
 def number(value: float) -> str:

@@ -42,12 +42,17 @@ class MemberDetail(msgspec.Struct, frozen=True):
 
 
 class ClusterDetail(msgspec.Struct, frozen=True):
-    """The cluster with the name ``name``, as the node ``seen_by`` sees it. The members are sorted by their node ids."""
+    """The cluster with the name ``name``, as the node ``seen_by`` sees it. The members are sorted by their node ids.
+
+    ``lost`` has the node ids of the members that were declared down in the last 24 hours, as after a crash, each with the
+    time in seconds since 1970. Each running member remembers the last 20 that it has seen.
+    """
 
     name: str
     seen_by: str
     members: tuple[MemberDetail, ...]
     silent: tuple[str, ...] = ()
+    lost: dict[str, float] = {}
 
 
 class NetworkDetail(msgspec.Struct, frozen=True):
@@ -631,8 +636,8 @@ class StoreDetail(msgspec.Struct, frozen=True):
         unstored: the changes that wait for their commit, on all members.
         oldest_unstored: the age of the oldest of them.
         types: its contents.
-        is_partial: whether the store is so large that it is not counted completely, or not yet. Then the counts are lower
-            bounds.
+        is_partial: whether counting has taken too long or still runs, or has found more than 200 types. Then the counts are
+            lower bounds.
         store_error: the reason why the store could not be read; then ``types`` is empty.
         silent: the members that did not reply.
     """

@@ -36,12 +36,13 @@ if TYPE_CHECKING:
 
 
 class MemberPart(msgspec.Struct, frozen=True):
-    """One node's reply to a query about the cluster: its metrics and shards, whether it leaves, and broken links."""
+    """One node's reply about the cluster: its metrics and shards, whether it leaves, broken links and lost members."""
 
     report: NodeReport
     shards: dict[str, tuple[int, ...]]
     is_leaving: bool
     broken_links: tuple[tuple[str, str], ...]
+    lost: dict[str, float] = {}
 
 
 class EntityPart(msgspec.Struct, frozen=True):
@@ -167,9 +168,9 @@ class NodeView:
             each.name: tuple(shard for shard, home in enumerate(each.homes) if home == own)
             for each in self._cluster.sharding.shard_types()
         }
-        return MemberPart(
-            self._report(), shards, self._cluster.life_cycle.is_leaving, self._cluster.cluster.broken_link_names()
-        )
+        membership = self._cluster.cluster
+        is_leaving = self._cluster.life_cycle.is_leaving
+        return MemberPart(self._report(), shards, is_leaving, membership.broken_link_names(), membership.log.lost_members())
 
     def _network(self) -> NetworkDetail:
         node = self._cluster.node

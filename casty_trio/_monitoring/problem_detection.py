@@ -8,11 +8,11 @@ from typing import Final, Literal
 
 import msgspec
 
-from casty_trio._actors.metrics.reports import NodeReport, QueueReport
+from casty_trio._actors.metrics.reports import NodeReport, QueueReport, StoreReport
 from casty_trio._durable.engine.events.retention import DELAYS_ERASURE
 from casty_trio._durable.engine.stored_message_delivery import MAX_COUNTED
 from casty_trio._monitoring.actor_activity import AT_LIMIT, STUCK_AFTER, WAITING_TO_RESTART
-from casty_trio._monitoring.formatting import count, duration_text, number
+from casty_trio._monitoring.formatting import count, date, duration_text, number
 from casty_trio._monitoring.inspector_results import Activity, ClusterDetail, Top, WaitingCalls
 from casty_trio._monitoring.requests import MAX_ROWS
 from casty_trio._workflows.records import FAILING_AFTER
@@ -27,7 +27,7 @@ BEHIND_AFTER: Final = 30.0
 """A shorter mailbox is reported, too, if its oldest message has waited for so many seconds, and its newest one will."""
 
 SEVERE_AFTER: Final = 5.0
-"""Seconds after which most callers have given up. A handler that has run for a shorter time is only a warning."""
+"""Seconds after which most callers have given up. A shorter wait for a handler or the store is only a warning."""
 
 SEVERE_WAIT: Final = 30.0
 """Seconds at a ``limit`` after which a wait is severe, as in the Prometheus alert. A server that is only full is healthy."""
@@ -49,10 +49,18 @@ STANDSTILL_AFTER: Final = 900.0
 OUTBOX_LATE_AFTER: Final = 60.0
 """Seconds after which an outbox that no node has emptied is reported, as in the Prometheus alert."""
 
+LOSS_NOTICE: Final = 3600.0
+"""Seconds for which a member that was declared down is reported."""
+
 CERTIFICATE_NOTICE: Final = 14 * 86_400.0
 """Seconds before the expiry of a certificate from which it is reported."""
 
 CHILD_REMEDY: Final = "Remove the cause and resume the child, or cancel its parent by force"
+
+CANCELLATION_OF_PAUSED: Final = (
+    "A paused workflow resumes, so that it can run its compensations and end. If the cause of its pause is still there, it "
+    "pauses again. Then correct the cause, or end it by force."
+)
 
 
 class Problem(msgspec.Struct, frozen=True):
@@ -76,6 +84,7 @@ class Problem(msgspec.Struct, frozen=True):
         "link",
         "unreachable",
         "silent",
+        "lost",
         "late",
         "certificate",
         "retrying",
@@ -117,7 +126,7 @@ def find_problems(cluster: ClusterDetail, top: Top) -> list[Problem]:
     reports = [each.report for each in cluster.members if each.report]
     now = max((report.time for report in reports), default=0.0)
     actors = {(each.node, each.path): each for each in (*top.stuck, *top.waiting, *top.queued, *top.failing)}
-    problems = [*_of_store(cluster), *_of_members(cluster)]
+    problems = [*_of_store(cluster), *_of_members(cluster), *_of_lost_members(cluster, now)]
     problems += [problem for report in reports for problem in _of_node(report, cluster.seen_by)]
     problems += [*_of_singletons(reports, top), *_of_failed_workflows(reports)]
     problems += [*_of_failed_messages(reports), *_of_workflows(reports), *_of_schedules(reports)]
@@ -218,6 +227,13 @@ def problem_of_queue(queue: QueueReport) -> Problem | None:
     return Problem("queue", queue.name, "", text, is_severe=False)
 
 
+def has_failed(store: StoreReport) -> bool:
+    """Whether calls of a store fail. It is also not ``available`` while one call takes long, as on a busy machine."""
+    # Only the text of `StoreCalls.problem` tells the two apart. A call that hangs for good fails at its timeout.
+    only_waits = " has not replied for " in store.last_error and " has failed for " not in store.last_error
+    return not (store.available or only_waits)
+
+
 def _of_node(report: NodeReport, seen_by: str) -> Iterator[Problem]:
     if not report.cluster_id and report.node_id == seen_by:
         yield Problem("outside", report.node_id, "", "is in no cluster, and sees only itself: ask another node")
@@ -310,11 +326,13 @@ def _of_store(cluster: ClusterDetail) -> Iterator[Problem]:
     if stalled:
         worst = max(stalled, key=waits.__getitem__)
         errors = [store.last_error for store in stalled.values() if not store.available]
-        text = "is unavailable" if errors else "is slow"
+        is_severe = any(map(has_failed, stalled.values())) or waits[worst] >= SEVERE_AFTER
+        text = "is unavailable" if errors and is_severe else "is slow"
         if waiting := sum(store.unstored + store.loading for store in stalled.values()):
             text += f"; {waiting} {'change or load waits' if waiting == 1 else 'changes and loads wait'}"
             text += f", the oldest for {duration_text(waits[worst])}"
-        yield Problem("store", stalled[worst].name, ", ".join(stalled), text, error=next(filter(None, errors), ""))
+        error = next(filter(None, errors), "")
+        yield Problem("store", stalled[worst].name, ", ".join(stalled), text, error=error, is_severe=is_severe)
     elif (lag := min((store.outbox_lag for store in stores.values()), default=0.0)) >= OUTBOX_LATE_AFTER:
         text = f"has had rows in its outbox for {duration_text(lag)}, so new work starts late"
         yield Problem("outbox", next(iter(stores.values())).name, "", text, is_severe=False)
@@ -339,4 +357,14 @@ def _of_members(cluster: ClusterDetail) -> Iterator[Problem]:
         if not member.is_reachable:
             yield Problem("unreachable", member.node, "", "does not reply to heartbeats")
         elif member.node in cluster.silent:
-            yield Problem("silent", member.node, "", "did not reply in time; its event loop may be blocked")
+            # One late reply is usual on a busy machine. A member that stays blocked becomes unreachable.
+            text = "did not reply in time; it may be busy, or its event loop may be blocked"
+            yield Problem("silent", member.node, "", text, is_severe=False)
+
+
+def _of_lost_members(cluster: ClusterDetail, now: float) -> Iterator[Problem]:
+    up = {member.node for member in cluster.members if member.status == "up"}
+    for node, moment in cluster.lost.items():
+        if now - moment < LOSS_NOTICE:
+            text = f"was declared down at {date(moment)} UTC, " + ("and is back" if node in up else "without a handover")
+            yield Problem("lost", node, "", text, is_severe=False)

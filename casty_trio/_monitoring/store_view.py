@@ -64,6 +64,8 @@ MAX_TYPES: Final = 200
 MESSAGE_PAGE: Final = 200
 STATE_PAGE: Final = 2_000
 
+_NO_REPLY: Final = "the store has not replied within"
+
 
 class StoreView:
     """Reads the store for an `Inspector`, with timeouts. A read reports its failure in ``store_error`` of its result."""
@@ -223,7 +225,12 @@ class StoreView:
 
 
 def _timeout_text(timeout: float) -> str:
-    return f"the store has not replied within {timeout:g} s"
+    return f"{_NO_REPLY} {timeout:g} s"
+
+
+def is_timeout(store_error: str) -> bool:
+    """Whether the ``store_error`` of a result says only that a read took too long. A busy machine is enough for that."""
+    return store_error.startswith(_NO_REPLY)
 
 
 class _Count:

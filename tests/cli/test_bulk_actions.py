@@ -141,3 +141,17 @@ async def test_empty_filter_is_refused_and_changes_nothing(way: Way) -> None:
 async def test_listing_accepts_an_empty_prefix() -> None:
     async with office() as system:
         assert len([each async for each in system.find(prefix="")]) == 7
+
+
+@pytest.mark.parametrize(("flag", "warns"), [("--status=paused", True), ("--status=running", False), ("--force", False)])
+async def test_question_warns_if_it_cancels_paused_workflows(
+    flag: str, warns: bool, capsys: pytest.CaptureFixture[str]
+) -> None:
+    options = commands._parser().parse_args(["cancel", "--all", flag, "--system=office"])  # pyright: ignore[reportPrivateUsage] # as in `command_line`
+    async with office() as system:
+        with (
+            patch.object(workflows, "create_client", return_value=nullcontext(system)),
+            pytest.raises(SettingsError, match="nothing was changed"),
+        ):
+            await workflows.act("cancel", options, RealEnv())
+    assert ("it pauses again" in capsys.readouterr().err) == warns

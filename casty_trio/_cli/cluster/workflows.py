@@ -21,6 +21,7 @@ from casty_trio._cli.option_parser import limit_help
 from casty_trio._cli.output import printable, write_json, write_lines, write_table
 from casty_trio._monitoring.formatting import count
 from casty_trio._monitoring.inspector_results import Workflows
+from casty_trio._monitoring.problem_detection import CANCELLATION_OF_PAUSED
 from casty_trio._monitoring.requests import MAX_ROWS
 from casty_trio._monitoring.workflows.stored_workflows import COUNTED_STATUSES, total_of
 from casty_trio._monitoring.workflows.workflow_filters import WorkflowFilters, WorkflowProblem, parse_filters
@@ -175,6 +176,8 @@ def _confirm(action: WorkflowAction, page: Workflows, options: argparse.Namespac
     if not (total := total_of(page, statuses)):
         return
     plan = f"{action} {'up to ' * bool(options.reason)}{total} {' or '.join(statuses)} workflow{'s' * (total != '1')}"
+    if action == "cancel" and not options.force and "paused" in statuses and total_of(page, ["paused"]):
+        sys.stderr.write(f"{CANCELLATION_OF_PAUSED}\n")
     sys.stderr.write(f"This will {plan}. Continue? [y/N] ")
     sys.stderr.flush()
     if not sys.stdin.isatty() or sys.stdin.readline().strip().lower() not in ("y", "yes"):

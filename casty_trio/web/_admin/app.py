@@ -5,12 +5,13 @@ from __future__ import annotations
 import re
 import sys
 from collections.abc import Callable
+from functools import partial
 
 from starlette.applications import Starlette
 from starlette.middleware import Middleware
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse, RedirectResponse, Response
-from starlette.routing import BaseRoute, Mount, Route, Router
+from starlette.routing import Mount, Route, Router
 from starlette.types import Receive, Scope, Send
 
 from casty_trio._base.logs import Log, library_logger
@@ -60,7 +61,10 @@ def admin_app(
         ```
     """
     import_extra("admin", "prometheus_client")
+    import_extra("admin", "jinja2")
+    # `casty_trio.web` works without this extra, so these imports cannot be at the top.
     from casty_trio.web._admin.probes_and_metrics import probe_routes
+    from casty_trio.web._dashboard.routes import dashboard_routes, explain_wrong_address
 
     if not (system is None or isinstance(system, Observed) or callable(system)):
         refuse("system", system, "a ClusteredActorSystem, a ClusterClient, or a function that returns one")
@@ -78,8 +82,11 @@ def admin_app(
         if isinstance(system, Observed) and tokens.of_cluster(system):
             tokens.invite(system, "<its address>/", log.warning, sys.stderr)  # only a request reveals the address
     guard = Middleware(Guard, login=login, actions=actions)
-    routes.append(Mount("", _RelativeRouter(_guarded_routes(admin), redirect_slashes=False), middleware=[guard]))
-    app = Starlette(routes=routes, middleware=[Middleware(AddHeaders)], exception_handlers={CastyError: _explain})
+    guarded = _RelativeRouter([*api_routes(admin), *dashboard_routes(admin)], redirect_slashes=False)
+    routes.append(Mount("", guarded, middleware=[guard]))
+    wrong_address = partial(explain_wrong_address, admin)
+    handlers = {CastyError: _explain, 404: wrong_address, 405: wrong_address}
+    app = Starlette(routes=routes, middleware=[Middleware(AddHeaders)], exception_handlers=handlers)
     app.state.tokens = tokens  # ``node --http`` prints the link at its start
     return app
 
@@ -100,10 +107,3 @@ async def _explain(request: Request, error: Exception) -> Response:
     """Turn an error of the inspector into a response. Only authorised requests get here, so it may show details."""
     status = 400 if isinstance(error, SettingsError) else 409 if isinstance(error, RequestRefusedError) else 503
     return PlainTextResponse(". ".join([str(error), *getattr(error, "__notes__", ())]), status)
-
-
-def _guarded_routes(admin: Admin) -> list[BaseRoute]:
-    import_extra("admin", "jinja2")
-    from casty_trio.web._dashboard.routes import dashboard_routes  # `casty_trio.web` works without this extra
-
-    return [*api_routes(admin), *dashboard_routes(admin)]

@@ -28,6 +28,9 @@ from casty_trio.web._dashboard.template_filters import link
 POLL_INTERVAL: Final = 0.2
 """Seconds between two checks of a repeated form for the end of its action."""
 
+LIMITS: Final = {"limit": "in the whole cluster", "limit_per_key": "for each key"}
+"""The fields for the limits of a queue, with their labels."""
+
 IN_DOUBT: Final = "this form was sent before, and its action may still take effect: go back, and look at the page"
 
 
@@ -128,10 +131,22 @@ async def _act_on_all(action: Callable[..., Awaitable[int]], visit: Visit) -> st
     return notice if changed else f"{notice} They have changed since the page showed them, or had got it before."
 
 
-async def _set_queue_limits(visit: Visit) -> None:
-    limit = _limit(visit, "limit", "in the whole cluster")
-    per_key = _limit(visit, "limit_per_key", "for each key")
-    await visit.inspector.set_queue_limits(visit.text("name"), limit=limit, limit_per_key=per_key)
+async def _set_queue_limits(visit: Visit) -> str:
+    """Save only the limits that the user has changed. Somebody else may have set the other one since the form was shown."""
+    name = visit.text("name")
+    entered = {field: _limit(visit, field, label) for field, label in LIMITS.items()}
+    changed = {field: limit for field, limit in entered.items() if _as_shown(limit) != visit.query.get(f"shown_{field}")}
+    if not changed:
+        return f"You have changed no limit of the queue {name}, so nothing was saved."
+    await visit.inspector.set_queue_limits(name, **changed)
+    saved = (
+        f"{'no limit' if limit is None else f'the limit {limit:,}'} {LIMITS[field]}" for field, limit in changed.items()
+    )
+    return f"The queue {name} now has {', and '.join(saved)}."
+
+
+def _as_shown(limit: int | None) -> str:
+    return "" if limit is None else str(limit)
 
 
 def _limit(visit: Visit, name: str, label: str) -> int | None:
@@ -175,7 +190,7 @@ def _on_list(run: Callable[[Visit], Awaitable[str]], *options: str) -> Action:
     return Action(run, parameters, "The workflows have got the request.", lambda visit: link("workflows", **visit.filters))
 
 
-def _on_queue(run: Callable[[Visit], Awaitable[None]], change: str, *options: str) -> Action:
+def _on_queue(run: Callable[[Visit], Awaitable[str | None]], change: str, *options: str) -> Action:
     return Action(run, ("name", *options), f"The queue {{name}} {change}.", lambda _: "queues")
 
 
@@ -204,7 +219,7 @@ ACTIONS: Final = {
     "pause-queue": _on_queue(_by_name(Inspector.pause_queue), "is paused"),
     "resume-queue": _on_queue(_by_name(Inspector.resume_queue), "is resumed"),
     "set-queue-limits": _on_queue(
-        _set_queue_limits, "has the new limits", "limit", "no_limit", "limit_per_key", "no_limit_per_key"
+        _set_queue_limits, "has the new limits", *(start + field for field in LIMITS for start in ("", "no_", "shown_"))
     ),
     "reset-queue-limits": _on_queue(_by_name(Inspector.reset_queue_limits), "has its declared limits again"),
     "pause-schedule": _on_schedule(_by_name(Inspector.pause_schedule), "is paused"),

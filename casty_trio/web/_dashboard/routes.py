@@ -9,12 +9,12 @@ from urllib.parse import quote, unquote
 import jinja2
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
-from starlette.responses import HTMLResponse, RedirectResponse, Response
+from starlette.responses import HTMLResponse, PlainTextResponse, RedirectResponse, Response
 from starlette.routing import BaseRoute, Route
 
 from casty_trio._base.env import RealEnv
 from casty_trio._base.error_text import shortened
-from casty_trio._monitoring import formatting, problem_detection
+from casty_trio._monitoring import formatting, problem_detection, store_view
 from casty_trio._monitoring.workflows import stored_workflows
 from casty_trio._node.system import ClusteredActorSystem
 from casty_trio._workflows.handles import bulk_actions
@@ -61,6 +61,16 @@ def dashboard_routes(admin: Admin) -> list[BaseRoute]:
     ]
 
 
+async def explain_wrong_address(admin: Admin, request: Request, error: Exception) -> Response:
+    """Handle the statuses 404 and 405 of the router. A browser gets a page with the navigation, and a program plain text."""
+    assert isinstance(error, HTTPException)
+    if "text/html" not in request.headers.get("accept", ""):
+        return PlainTextResponse(error.detail, error.status_code, error.headers)
+    response = _Dashboard(admin).show_no_page(request, error.status_code)
+    response.headers.update(error.headers or {})
+    return response
+
+
 def _file_route(name: str, media_type: str) -> Route:
     """The route for a static file. It is served from memory, so that a request needs neither the disk nor a thread."""
     content = (files("casty_trio.web._dashboard") / "static" / name).read_bytes()
@@ -84,7 +94,7 @@ def _templates() -> jinja2.Environment:
     )
     filters = (
         template_filters.ago,
-        template_filters.date,
+        formatting.date,
         template_filters.duration,
         template_filters.highlighted,
         template_filters.name,
@@ -106,11 +116,15 @@ def _templates() -> jinja2.Environment:
         summaries.worst_types,
         stored_workflows.total_of,
         bulk_actions.affected_statuses,
+        problem_detection.has_failed,
         problem_detection.problems_of_actor,
         problem_detection.status_of_queue,
+        store_view.is_timeout,
     )
     cast("dict[str, Any]", templates.globals).update(
-        {"nothing": template_filters.NOTHING, **{each.__name__: each for each in functions}}
+        {each.__name__: each for each in functions},
+        nothing=template_filters.NOTHING,
+        cancellation_of_paused=problem_detection.CANCELLATION_OF_PAUSED,
     )
     return templates
 
@@ -161,6 +175,13 @@ class _Dashboard:
         response.set_cookie(_NOTICE_COOKIE, text, _NOTICE_SECONDS, path=None, httponly=True)
         return response
 
+    def show_no_page(self, request: Request, status: int) -> Response:
+        """Render the error for an address that is no page. It may lie in a subfolder, so its links have to lead up."""
+        path: str = request.scope["path"].removeprefix(request.scope.get("root_path", ""))
+        depth: int = path.count("/") - 1 - request.scope.get("raw_path", b"").lower().count(b"%2f")
+        variables = {"text": "The dashboard has no page at this address.", "is_missing": True, "back": "", "notice": ""}
+        return self._render(request, "error.html", {**variables, "root": "../" * depth, "updates": False}, status)
+
     async def _may_inspect(self, request: Request) -> bool:
         """Whether the nodes permit queries. If so, a refused query has named something that does not exist."""
         try:
@@ -188,14 +209,13 @@ class _Dashboard:
         system = self._admin.find_system(request)
         node = system if isinstance(system, ClusteredActorSystem) else None
         page = self._templates.get_template(template).render(
-            variables,
+            {"root": "", "updates": request.method != "POST", **variables},
             http_status=status,
             system_name="casty_trio" if system is None else system.name,
             own_node="" if node is None else node.node_id,
             is_outside=node is not None and (node.health in ("left", "ended") or not node.members),
             has_session=HAS_SESSION in request.scope,
             actions=self._admin.actions,
-            updates=request.method != "POST",
             now=self._env.wall_time(),
             once=self._env.token(12).hex(),
             here=link(request.scope["path"].rpartition("/")[2] or "./", **request.query_params),

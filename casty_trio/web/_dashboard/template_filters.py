@@ -51,11 +51,6 @@ def until(moment: float, now: float) -> Markup:
     )
 
 
-def date(moment: float) -> str:
-    """The day and the minute of a moment, in UTC."""
-    return f"{datetime.fromtimestamp(moment, UTC):%Y-%m-%d %H:%M}"
-
-
 def _time(moment: float, text: str) -> Markup:
     return Markup('<time datetime="{0:%Y-%m-%dT%H:%M:%SZ}" title="{0:%Y-%m-%d %H:%M:%S} UTC">{1}</time>').format(
         datetime.fromtimestamp(moment, UTC), text

@@ -1,5 +1,6 @@
 """An action of the dashboard happens once, and the next page says what has happened."""
 
+import re
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -167,3 +168,36 @@ async def test_form_leads_to_no_other_site() -> None:
         post = partial(http.post, "pause-queue?name=mail", follow_redirects=False)
         for back in ("//localhost/", "https://localhost/queues", "../queues"):
             assert (await post(data={"back": back})).headers["location"] == "queues"
+
+
+@virtual_time
+async def test_form_saves_only_the_limits_that_its_user_has_changed() -> None:
+    async with dashboard(actions=True) as (system, http):
+        system.serve(export)
+        await system.settle()
+        address, fields = await form_of(http, "queues", "set-queue-limits")
+        await system.queues.set_limits("export", limit=4, limit_per_key=3)
+        assert "nothing was saved" in words(await http.post(address, data=fields))
+        assert "now has the limit 7 in the whole cluster." in words(await http.post(address, data=fields | {"limit": "7"}))
+        queue = await system.queues.info("export")
+        assert (queue.limit, queue.limit_per_key) == (7, 3)
+
+
+@virtual_time
+async def test_question_about_a_list_warns_if_it_cancels_paused_workflows() -> None:
+    async with busy_office() as (_, http):
+        for status, warns in (("paused", True), ("", True), ("running", False)):
+            question = re.search(
+                r"Cancel \d \w+ workflows\?(.*?)This applies", words(await http.get(f"workflows?status={status}"))
+            )
+            assert question is not None
+            assert ("it pauses again" in question[1]) == warns
+
+
+@virtual_time
+@pytest.mark.parametrize("page", ["messages", "entity?type=Note&id=bob"])
+async def test_question_about_a_message_names_its_recipient(page: str) -> None:
+    async with busy_office() as (_, http):
+        text = words(await http.get(page))
+    assert "Discard the message to Note/bob? welcome(" in text
+    assert "Retry the message to Note/bob? It gets welcome(" in text

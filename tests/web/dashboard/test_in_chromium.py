@@ -1,6 +1,7 @@
 """The dashboard of real nodes in Chromium."""
 
 import re
+import signal
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing
@@ -15,10 +16,11 @@ from casty_trio import Every
 from casty_trio.errors import ActorFailedError
 from tests.helpers.browser import page as page
 from tests.monitoring.jobs import Nightly, Scan
-from tests.stores.postgres import postgres_server
+from tests.stores.postgres import crash, postgres_server
 from tests.web.dashboard.mail import run_job, send_invoice, send_reminder
 from tests.web.dashboard.nodes import TOKEN, Nodes, running_nodes
 from tests.web.dashboard.program import HOSTILE_IDS, Note
+from tests.web.dashboard.proxy import proxy_to
 
 pytestmark = pytest.mark.servers
 
@@ -113,12 +115,13 @@ def test_a_question_and_a_list_stay_open_during_updates(node: Nodes, page: Page)
     expect(page.locator("details .problems")).to_be_visible()
 
 
-def test_the_overview_shows_a_node_that_is_killed_and_then_its_own_end(nodes: Nodes, page: Page) -> None:
+def test_the_overview_keeps_a_note_of_a_killed_node_and_then_shows_its_own_end(nodes: Nodes, page: Page) -> None:
     page.goto(nodes.urls["n1"])
     expect(page.locator(".verdict")).to_contain_text("3 of 3 members")
     nodes.processes["n3"].kill()
     expect(page.get_by_role("region", name="Health")).to_contain_text(re.compile(r"(Silent|Unreachable)\s+n3"))
     expect(page.locator(".verdict")).to_contain_text("2 of 2 members", timeout=60_000)
+    expect(page.get_by_role("region", name="Health")).to_contain_text(re.compile(r"Lost\s+n3\s+was declared down at \d"))
     nodes.processes["n1"].kill()
     expect(page.get_by_role("alert")).to_contain_text("The node of this page does not reply")
 
@@ -324,6 +327,109 @@ def test_question_about_limits_refuses_a_typo_forgets_it_and_keeps_the_focus(tmp
         limit.fill("3.0")
         page.get_by_label("No limit").last.check()
         page.get_by_role("button", name="Save").click()
-        expect(page.get_by_role("status")).to_contain_text("The queue scans has the new limits")
+        expect(page.get_by_role("status")).to_contain_text(
+            "now has the limit 3 in the whole cluster, and no limit for each key"
+        )
         queue = node.portal.call(node.client.queues.info, "scans")
         assert (queue.limit, queue.limit_per_key) == (3, None)
+
+
+def test_second_tap_of_a_double_tap_neither_confirms_nor_closes_the_question(node: Nodes, page: Page) -> None:
+    node.portal.call(node.client.entity(Note, "ann").invite, "bob")
+    page.set_viewport_size({"width": 390, "height": 720})
+    page.goto(f"{node.urls['n1']}messages")
+    expect(page.get_by_role("button", name="Discard")).to_be_visible()
+    browser = page.context.new_cdp_session(page)
+    browser.send("Emulation.setTouchEmulationEnabled", {"enabled": True})
+    browser.send("Animation.setPlaybackRate", {"playbackRate": 0})  # so each tap is quick, also on a busy machine
+    opener, question = page.get_by_role("button", name="Discard").first, page.get_by_role("dialog")
+    for button in (opener, opener, question.get_by_role("button", name="Discard"), question.get_by_text("Back")):
+        box = button.bounding_box()
+        assert box is not None
+        finger = {"x": box["x"] + box["width"] / 2, "y": box["y"] + box["height"] / 2}
+        browser.send("Input.dispatchTouchEvent", {"type": "touchStart", "touchPoints": [finger]})
+        browser.send("Input.dispatchTouchEvent", {"type": "touchEnd", "touchPoints": []})
+        expect(question).to_contain_text("Discard the message to Note/bob?")
+
+    browser.send("Animation.setPlaybackRate", {"playbackRate": 1})
+    question.get_by_role("button", name="Discard").click()
+    expect(page.get_by_role("status")).to_have_text(re.compile(r"The message is discarded.\s*$"))
+
+
+@pytest.fixture
+def scans(tmp_path: Path, page: Page) -> Iterator[Nodes]:
+    """A node whose queue has the limit 2, and 5 for each key. The page shows it."""
+    with running_nodes(tmp_path, 1, "tests.monitoring.jobs:serve_all") as node:
+        log_in(page, node)
+        page.goto(f"{node.urls['n1']}queues")
+        yield node
+
+
+def test_limit_that_is_typed_after_a_tab_replaces_the_value(scans: Nodes, page: Page) -> None:
+    page.get_by_role("button", name="Limits").focus()
+    for key in ("Enter", "Tab", "Tab", "5", "Enter"):
+        page.keyboard.press(key)
+    expect(page.get_by_role("status")).to_contain_text("The queue scans now has the limit 5 in the whole cluster.")
+    assert scans.portal.call(scans.client.queues.info, "scans").limit == 5
+
+
+def test_two_operators_who_change_different_limits_keep_both(scans: Nodes, page: Page) -> None:
+    other = page.context.new_page()
+    other.goto(page.url)
+    for each in (page, other):
+        each.get_by_role("button", name="Limits").click()
+    for each, label, value in ((other, "For each key", "1"), (page, "In the whole cluster", "7")):
+        each.get_by_label(label).fill(value)
+        each.get_by_role("button", name="Save").click()
+        expect(each.get_by_role("status")).to_contain_text(f"now has the limit {value} {label.lower()}.")
+    queue = scans.portal.call(scans.client.queues.info, "scans")
+    assert (queue.limit, queue.limit_per_key) == (7, 1)
+
+
+def test_page_of_a_frozen_node_is_offline_after_five_seconds(node: Nodes, page: Page) -> None:
+    page.clock.install()
+    page.goto(node.urls["n1"])
+    node.processes["n1"].send_signal(signal.SIGSTOP)
+    page.clock.run_for(5100)
+    assert page.locator("#live").inner_text() == "Offline"
+    node.processes["n1"].send_signal(signal.SIGCONT)
+    expect(page.locator("#live")).to_have_text("Live")
+
+
+def test_outage_of_postgres_is_a_problem_and_refuses_an_action_until_it_ends(tmp_path: Path, page: Page) -> None:
+    with (
+        postgres_server(fsync=False) as server,
+        running_nodes(tmp_path, 1, "tests.monitoring.jobs:serve_all", server.get_uri()) as node,
+    ):
+        log_in(page, node)
+        page.goto(node.urls["n1"])
+        queues = page.context.new_page()
+        queues.goto(f"{node.urls['n1']}queues")
+        queues.get_by_role("button", name="Pause", exact=True).click()
+
+        crash(server)
+        expect(page.locator("h1")).to_contain_text("attention")
+        expect(page.get_by_role("region", name="Health")).to_contain_text(re.compile(r"Stalled\s+(PostgresStore|The store)"))
+        queues.get_by_role("dialog").get_by_role("button", name="Pause").click()
+        expect(queues.locator("main")).to_contain_text("has not started the action")
+
+        server.start()
+        expect(page.locator("h1")).to_contain_text("running normally")
+        assert not node.portal.call(node.client.queues.info, "scans").is_paused
+
+
+def test_login_action_and_wrong_address_stay_under_the_prefix_of_a_proxy(tmp_path: Path, page: Page) -> None:
+    with running_nodes(tmp_path, 1, "tests.monitoring.jobs:serve_all") as node, proxy_to(node.urls["n1"]) as url:
+        findings = watch(page, url)
+        page.goto(url)
+        page.get_by_label("Admin token").fill(TOKEN)
+        page.get_by_role("button", name="Log in").click()
+        expect(page.get_by_role("region", name="Health")).to_be_visible()
+        page.goto(f"{url}no/such/page")
+        page.get_by_role("link", name="Queues").click()
+        page.get_by_role("button", name="Pause", exact=True).click()
+        page.get_by_role("dialog").get_by_role("button", name="Pause").click()
+        expect(page.get_by_role("status")).to_contain_text("The queue scans is paused")
+        page.get_by_role("button", name="Log out").click()
+        expect(page.get_by_label("Admin token")).to_be_visible()
+        assert [each for each in findings if not re.search("status of 40[14]", each)] == []

@@ -1,13 +1,18 @@
 """A page shows no all-clear and no empty value for something that it could not read, and the search finds what is meant."""
 
+import re
+from http import HTTPStatus
+from typing import Any
+
 import anyio
 import pytest
 
 from casty_trio import Actor, Behaviors, kept
 from casty_trio.testing import Simulation
 from tests.cluster.membership.simulated_clusters import cluster, run
+from tests.monitoring.jobs import Scan
 from tests.web.dashboard.program import Note
-from tests.web.dashboard.test_pages import PAGES, attempt, browser, dashboard, export, words
+from tests.web.dashboard.test_pages import BASE, PAGES, addresses, attempt, browser, dashboard, export, words
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]
 
@@ -126,3 +131,118 @@ async def test_unknown_name_is_not_called_a_refusal(page: str) -> None:
     async with dashboard() as (system, http):
         system.serve(export)
         assert "<h1>Not found</h1>" in (await http.get(page)).text
+
+
+async def test_search_finds_a_node_a_queue_and_a_bare_id() -> None:
+    expected = {"test": "actors?node=test", "scans": "queues", "ann": "entity?type=Note&id=ann"}
+    async with dashboard() as (system, http):
+        system.serve(Scan)
+        system.spawn(Behaviors.sharded(Visits))
+        for entity_id in ("ann", "bob"):
+            await system.entity(Note, entity_id).add("tea")
+        await system.proxy(Visits, "bob").add(False)
+        await anyio.sleep(6)
+        for query, address in expected.items():
+            assert (await http.get("search", params={"q": query})).url == BASE + address
+        assert "search for Type/id, such as Note/bob or Visits/bob" in words(await http.get("search?q=bob"), 404)
+
+
+@pytest.mark.parametrize(("address", "status"), [("nothing", 404), ("a/b/c.html", 404), ("a%2Fb", 404), ("discard", 405)])
+async def test_browser_gets_the_navigation_at_a_wrong_address(address: str, status: int) -> None:
+    async with dashboard() as (_, http):
+        page = await http.get(address, headers={"Accept": "text/html"})
+        assert "The dashboard has no page at this address" in words(page, status)
+        assert {BASE, f"{BASE}queues", f"{BASE}static/dashboard.css"} <= {
+            str(page.url.join(each)) for each in addresses(page)
+        }
+        assert (await http.get(address)).text == HTTPStatus(status).phrase
+
+
+@pytest.mark.parametrize("ending", ["crash", "leave"])
+def test_only_a_lost_member_is_a_warning_for_an_hour_and_is_listed_for_a_day(ending: str) -> None:
+    async def scenario(sim: Simulation) -> None:
+        async with cluster(sim, "n1", "n2") as nodes:
+            await nodes.form("n1", "n2", "n3")
+            if ending == "crash":
+                sim.host("n3").crash()
+            else:
+                await nodes.systems["n3"].leave()
+            await anyio.sleep(60)
+            nodes.start("n4")  # it knows of the loss only from the others
+            await nodes.wait_formed("n1", "n2", "n4")
+            async with browser(nodes.systems["n4"]) as http:
+                notes = ["last 24 hours: n3", "Lost n3 was declared down at"]
+                for hours, expected in ((0, notes), (1, notes[:1]), (23, [])):
+                    for name in nodes.systems:
+                        sim.host(name).skew(hours * 3600)
+                    text = words(await http.get(""))
+                    assert [each for each in notes if each in text] == (expected if ending == "crash" else [])
+
+    run(scenario)
+
+
+async def slowly(*_: object) -> None:
+    await anyio.sleep(60)
+
+
+async def test_read_that_only_takes_too_long_is_called_slow_on_each_page(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with dashboard() as (system, http):
+        await system.settle()
+        for owner, method in ((system.store, "list_messages"), (system.store, "set_aside"), (system.store.runs, "find")):
+            monkeypatch.setattr(owner, method, slowly)
+        assert re.search("Running, with 1 warning.*Slow The store is slow", words(await http.get("")))
+        for page in ("workflows", "messages", "store", "entity?type=Note&id=ann"):
+            response = await http.get(page)
+            assert "The store is slow" in words(response), page
+            assert 'class="badge bad"' not in response.text, page
+
+
+async def test_count_that_has_not_ended_shows_lower_bounds_and_no_zero(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with dashboard() as (system, http):
+        await system.entity(Note, "ann").write("tea")
+        monkeypatch.setattr(system.store, "states", slowly)
+        text = words(await http.get("store"))
+    assert re.search(r"counting has taken too long.*Note \? \? ≥ 1 ", text)
+
+
+async def test_no_kind_of_problem_is_folded_completely() -> None:
+    async with dashboard() as (system, http), anyio.create_task_group() as calls:
+        await system.entity(Note, "ann").invite("bob")
+        calls.start_soon(attempt, system.entity(Note, "eve").hang)
+        for number in range(3):
+            await attempt(system.entity(Note, str(number)).fail, "no tea")
+        await anyio.sleep(6)
+        shown = words(await http.get("")).partition("2 more")
+        calls.cancel_scope.cancel()
+    assert re.search("Stuck Note/eve.*Set aside MemoryStore.*Failed Note/", shown[0])
+    assert shown[2].count("has failed once") == 2
+
+
+def test_one_late_reply_of_a_member_is_only_a_warning() -> None:
+    async def scenario(sim: Simulation) -> None:
+        async with cluster(sim, "n1", "n2") as nodes:
+            await nodes.form("n1", "n2")
+            async with browser(nodes.systems["n1"]) as http:
+                sim.host("n2").pause()
+                text = words(await http.get(""))
+                sim.host("n2").resume()
+            assert re.search("Running, with 1 warning.*Silent n2", text)
+
+    run(scenario)
+
+
+async def test_commit_that_waits_is_a_warning_before_it_is_severe(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with dashboard() as (system, http), anyio.create_task_group() as calls:
+        await system.entity(Note, "ann").add("tea")
+        commit = system.store.commit
+
+        async def commit_slowly(commits: Any) -> Any:
+            await anyio.sleep(8)
+            return await commit(commits)
+
+        monkeypatch.setattr(system.store, "commit", commit_slowly)
+        calls.start_soon(attempt, system.entity(Note, "ann").add, "more")
+        for pause, expected in ((1.2, "Running, with.*Slow MemoryStore"), (4, "attention.*Stalled MemoryStore")):
+            await anyio.sleep(pause)
+            assert re.search(expected, words(await http.get("")))
+        monkeypatch.undo()

@@ -2,7 +2,8 @@
 "use strict";
 
 const INTERVAL = 2000; // milliseconds between two updates
-const TIMEOUT = 10000; // milliseconds until the node counts as gone
+const PATIENCE = 3000; // milliseconds after which the page says that the node does not reply
+const TIMEOUT = 10000; // milliseconds after which an update is given up
 const root = document.documentElement;
 
 // This runs before the first paint, so the page does not flash in the other theme.
@@ -63,6 +64,10 @@ let updated = new Date();
 let failure = "";
 
 async function update() {
+  const overdue = setTimeout(() => {
+    failure ||= "does not reply";
+    showState();
+  }, PATIENCE);
   try {
     const options = { cache: "no-store", headers: { "Casty-Update": "true" }, signal: AbortSignal.timeout(TIMEOUT) };
     const response = await fetch(location.href, options);
@@ -78,6 +83,7 @@ async function update() {
   } catch {
     failure = "does not reply";
   }
+  clearTimeout(overdue);
   showState();
 }
 
@@ -116,12 +122,14 @@ addEventListener("beforetoggle", ({ target, newState }) => {
   for (const limit of target.querySelectorAll(".limit")) syncLimit(limit);
 }, true);
 
-// Tab stays inside an open question.
+// Tab stays inside an open question. As in any form, it selects the value of a field, so that typing replaces that.
 addEventListener("keydown", (event) => {
   const controls = [...document.querySelectorAll(":popover-open :is(button, input:not([type=hidden]))")];
   if (event.key !== "Tab" || !controls.length) return;
   event.preventDefault();
-  controls.at((controls.indexOf(document.activeElement) + (event.shiftKey ? -1 : 1)) % controls.length).focus();
+  const next = controls.at((controls.indexOf(document.activeElement) + (event.shiftKey ? -1 : 1)) % controls.length);
+  next.focus();
+  next.select?.();
 });
 
 // The browser may keep a page for its button "Back", with old data, used forms, and a session that has ended.
