@@ -112,8 +112,7 @@ class ExchangeTimer:
         if self.current is Trigger.POLL:
             self.polls += 1
         self.current = None
-        if self._ended:
-            self._ended.unpark_all()
+        self._ended.unpark_all()
 
     async def wait_for_exchange(self) -> None:
         """Wait for the end of the current or the next exchange, for at most `MAX_EXCHANGE_WAIT` seconds."""
