@@ -12,7 +12,7 @@ from starlette.middleware import Middleware
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse, RedirectResponse, Response
 from starlette.routing import Mount, Route, Router
-from starlette.types import Receive, Scope, Send
+from starlette.types import ExceptionHandler, Receive, Scope, Send
 
 from casty_trio._base.logs import Log, library_logger
 from casty_trio._base.validation import check_flag, import_extra, refuse
@@ -85,7 +85,7 @@ def admin_app(
     guarded = _RelativeRouter([*api_routes(admin), *dashboard_routes(admin)], redirect_slashes=False)
     routes.append(Mount("", guarded, middleware=[guard]))
     wrong_address = partial(explain_wrong_address, admin)
-    handlers = {CastyError: _explain, 404: wrong_address, 405: wrong_address}
+    handlers: dict[object, ExceptionHandler] = {CastyError: _explain, 404: wrong_address, 405: wrong_address}
     app = Starlette(routes=routes, middleware=[Middleware(AddHeaders)], exception_handlers=handlers)
     app.state.tokens = tokens  # ``node --http`` prints the link at its start
     return app
