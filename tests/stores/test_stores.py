@@ -298,6 +298,17 @@ async def postgres_store() -> AsyncGenerator[tuple[PostgresStore, psycopg.Connec
         await store.close()
 
 
+@long_on_asyncio
+async def test_commit_to_postgres_appends_its_command_to_the_outbox() -> None:
+    claim = StateClaim("account", "ann", 1)
+    command = StoredMessage("Order", "order-1", b"start", is_command=True)
+    async with postgres_store() as (store, connection):
+        await store.claim([claim])
+        assert await store.commit([StateCommit(claim, 1, messages=(command,))]) == [True]
+        rows = connection.execute("SELECT kind, id, message, channel FROM casty_outbox").fetchall()
+    assert rows == [("Order", "order-1", b"start", 0)]
+
+
 async def test_search_of_sqlite_does_not_read_future_timers() -> None:
     store = MemoryStore()
     assert "INDEX casty_message_timer_due (due<?)" in await plan_of(store.waiting(None, 10), store, "EXPLAIN QUERY PLAN ")
