@@ -16,6 +16,7 @@ from casty_trio._base.refs.address import quote_name
 from casty_trio._cluster.sharding.entities.local_entities import EntityChildren
 from casty_trio._cluster.singletons.singleton import INSTANCE
 from casty_trio._durable.engine.durable_actor import DurableActor
+from casty_trio._durable.engine.kept.keeper import Keeper
 from casty_trio._monitoring import requests
 from casty_trio._monitoring.actor_activity import (
     AT_LIMIT,
@@ -223,7 +224,7 @@ class NodeView:
         durable = cell.extras.durable
         state = durable.state.encoded() if isinstance(durable, DurableActor) and cell.has_handler else None
         revision = durable.changes.revision if isinstance(durable, DurableActor) else 0
-        if cell.extras.keeper is not None:
+        if isinstance(cell.extras.keeper, Keeper):
             state, revision = cell.extras.keeper.describe()
         return msgspec.structs.replace(
             part,
