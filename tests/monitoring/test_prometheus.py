@@ -20,13 +20,14 @@ from tests.durable.entities.notebooks import Desk
 
 pytestmark = pytest.mark.anyio
 
-PAGE = Path(__file__).parents[2] / "docs" / "reference/metrics.md"
+REFERENCE = Path(__file__).parents[2] / "docs/reference"
 
 
-async def test_page_lists_all_metrics() -> None:
+async def test_pages_list_all_metrics() -> None:
     async with TestSystem() as system:
         text = metrics_text(replace(system.report(), certificate_expires_at=1.0)).decode()
-    assert set(re.findall(r"(?m)^# TYPE (\w+)", text)) == set(re.findall(r"(?m)^\| `(casty_\w+)` \|", PAGE.read_text()))
+    pages = "".join((REFERENCE / name).read_text(encoding="utf-8") for name in ("metrics.md", "job-operations.md"))
+    assert set(re.findall(r"(?m)^# TYPE (\w+)", text)) == set(re.findall(r"(?m)^\| `(casty_\w+)` \|", pages))
 
 
 def test_node_counts_its_own_clients_topics_and_followers() -> None:
