@@ -1,4 +1,4 @@
 """Inspects a cluster and its store, for programs, the command line and the dashboard.
 
-Start with `inspector`, then `service`.
+Start with `inspector`. `_node.inspection` replies to its requests.
 """

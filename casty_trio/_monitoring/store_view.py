@@ -36,10 +36,10 @@ from casty_trio._monitoring.inspector_results import (
 )
 from casty_trio._monitoring.requests import CheckSession, FormState, GetFailedMessages, GetSchedules, GetWorkflows
 from casty_trio._monitoring.stored_values import MAX_STATE_LENGTH, bounded_value, message_detail
-from casty_trio._monitoring.workflows.stored_jobs import JobCounts, StoredJobs
-from casty_trio._monitoring.workflows.stored_workflows import StoredWorkflows
 from casty_trio._stores import system_records
 from casty_trio._stores.state_store import StateStore, is_storable
+from casty_trio._workflows.monitoring.stored_jobs import JobCounts, StoredJobs
+from casty_trio._workflows.monitoring.stored_workflows import StoredWorkflows
 from casty_trio.errors import RequestRefusedError, StoreUnavailableError
 
 READ_TIMEOUT: Final = 0.7

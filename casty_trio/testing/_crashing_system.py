@@ -20,7 +20,6 @@ from casty_trio._base.validation import as_seconds, check_callable, check_second
 from casty_trio._durable.entities.entity_type import EntityType
 from casty_trio._durable.entities.gateway import EntityGateway
 from casty_trio._durable.entities.options import EntityBase, options_of as entity_options_of
-from casty_trio._stores.runs.records import RunCommand
 from casty_trio._wire.transport.messages import ShardQuery
 from casty_trio._workflows.handles.access import WorkflowAccess
 from casty_trio._workflows.handles.requests import (
@@ -34,6 +33,7 @@ from casty_trio._workflows.handles.requests import (
     RunReply,
     RunRequest,
 )
+from casty_trio._workflows.store.records import RunCommand
 from casty_trio._workflows.workflow import Servable, is_workflow, options_of
 from casty_trio.errors import SystemClosedError, UsageError, WaitTimeoutError
 from casty_trio.testing._crashing_node import CrashingNode, CrashingStore, RunRecord

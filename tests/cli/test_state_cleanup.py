@@ -17,16 +17,16 @@ from casty_trio._cli.commands import main
 from casty_trio._cli.store import state_deletion, state_messages
 from casty_trio._durable.shared_data import storage
 from casty_trio._stores.records import FailedMessage, StateClaim, StateCommit, StoredMessage
-from casty_trio._stores.runs.outbox import stored_command
 from casty_trio._stores.state_store import MAX_ATTEMPTS
 from casty_trio._stores.store_urls import parse_store
 from casty_trio._stores.system_records import PROJECTIONS, Progress, update_record
 from casty_trio._wire.serialization.stored.state_codec import encode
+from casty_trio._workflows.store.outbox import stored_command
 from casty_trio.stores import StateStore
 from tests.durable.engine.notes import Do, ask, with_events
 from tests.helpers.event_loops import long_on_asyncio
 from tests.stores.postgres import new_database
-from tests.stores.runs.rows import start
+from tests.workflows.store.rows import start
 
 pytestmark = pytest.mark.anyio
 

@@ -30,11 +30,11 @@ from casty_trio._stores import copying
 from casty_trio._stores.bulk_access import open_bulk_access
 from casty_trio._stores.copying import CLAIM_COLUMNS, NOT_COPIED, Progress, copied_tables, copy_store
 from casty_trio._stores.records import FailedMessage, StateClaim, StateCommit, StoredMessage, StoredReply
-from casty_trio._stores.runs.records import QueueChange, QueueLimits, RunCommand, RunRow, WorkerRow
 from casty_trio._stores.sql_store import MAX_ERASED, SqlStore
 from casty_trio._stores.state_index import StateQuery
 from casty_trio._stores.state_store import MAX_ATTEMPTS
 from casty_trio._stores.store_urls import parse_store
+from casty_trio._workflows.store.records import QueueChange, QueueLimits, RunCommand, RunRow, WorkerRow
 from casty_trio.errors import SettingsError
 from casty_trio.sql import first_time_sync
 from casty_trio.stores import MemoryStore, StateStore
@@ -42,7 +42,7 @@ from casty_trio.testing import Simulation, simulate
 from tests.helpers.event_loops import long_on_asyncio
 from tests.sim.shop import make_node
 from tests.stores.postgres import new_database
-from tests.stores.runs.rows import TAKE, add_member, commit, end, start
+from tests.workflows.store.rows import TAKE, add_member, commit, end, start
 
 pytestmark = pytest.mark.anyio
 

@@ -6,9 +6,7 @@ from typing import Final
 
 from casty_trio._stores.age import AGE_COUNTER
 from casty_trio._stores.layout import Migrations
-from casty_trio._stores.postgres.runs import RUN_FUNCTIONS, RUN_TABLES
 from casty_trio._stores.records import LAST_POSITION, MAX_DELAY
-from casty_trio._stores.runs.tables import LAST_NUMBER
 from casty_trio._stores.sql_store import (
     COUNT_FAILURE,
     ERASED_NOW,
@@ -25,6 +23,8 @@ from casty_trio._stores.sql_store import (
     is_held,
 )
 from casty_trio._stores.state_store import MAX_KEY_BYTES
+from casty_trio._workflows.store.postgres.runs import RUN_FUNCTIONS, RUN_TABLES
+from casty_trio._workflows.store.tables import LAST_NUMBER
 
 TABLES: Final = f"""
 CREATE TABLE IF NOT EXISTS casty_entity (

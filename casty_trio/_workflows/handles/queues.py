@@ -9,9 +9,9 @@ from types import EllipsisType
 from typing import Any
 
 from casty_trio._base.interfaces.workflow_handle import WorkflowOrJob
-from casty_trio._stores.runs.records import QueueChange, QueueLimits, QueueRow
 from casty_trio._workflows.handles.requests import ChangeQueue, ListQueues, RunGateway
 from casty_trio._workflows.queue_options import Queue, QueueInfo, check_limit, check_stored_text
+from casty_trio._workflows.store.records import QueueChange, QueueLimits, QueueRow
 from casty_trio.errors import UnknownQueueError, UsageError
 
 

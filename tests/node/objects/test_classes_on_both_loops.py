@@ -260,7 +260,7 @@ async def test_inspector_refuses_a_path_without_an_actor() -> None:
 
 @pytest.mark.parametrize("busy", [0, 1])
 async def test_inspector_shows_the_busy_one_of_two_actors_with_one_path(busy: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("casty_trio._monitoring.cluster_view.PART_TIMEOUT", PATIENCE)  # a late node would be left out
+    monkeypatch.setattr("casty_trio._node.inspection.cluster_view.PART_TIMEOUT", PATIENCE)  # a late node would be left out
     has_started = anyio.Event()
     may_end = anyio.Event()
     async with running_cluster() as nodes:

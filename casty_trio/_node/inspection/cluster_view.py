@@ -1,0 +1,482 @@
+"""Handles the requests of an `Inspector` for the whole cluster: asks the members for their parts, and joins them."""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from urllib.parse import unquote
+
+import anyio
+from msgspec.structs import replace
+
+from casty_trio._actors.metrics.reports import NodeReport
+from casty_trio._base.error_text import escaped
+from casty_trio._base.interfaces.member import Member, MemberStatus
+from casty_trio._base.refs.address import ActorAddress, format_address
+from casty_trio._monitoring import requests
+from casty_trio._monitoring.dashboard_records import Forms, remember_form
+from casty_trio._monitoring.inspector_results import (
+    Activity,
+    ClusterDetail,
+    DeadLetterDetail,
+    DeadLetters,
+    EntityDetail,
+    FailedMessages,
+    History,
+    MemberDetail,
+    NetworkDetail,
+    QueueList,
+    RunningEntities,
+    RunningEntity,
+    ScheduleList,
+    StoreDetail,
+    Top,
+    Tree,
+    Workflows,
+)
+from casty_trio._monitoring.metric_history import Sample, join_samples
+from casty_trio._monitoring.requests import Request
+from casty_trio._monitoring.store_view import StoreView
+from casty_trio._node.inspection.node_view import EntityPart, MemberPart, NodeView, RunningPart
+from casty_trio._stores.state_store import is_storable
+from casty_trio._workflows.commands import order_command, repeatable
+from casty_trio._workflows.handles.bulk_actions import BulkAction
+from casty_trio._workflows.handles.requests import Apply, ChangeQueue, Describe, FindRuns
+from casty_trio._workflows.monitoring.json_starts import EncodedStart
+from casty_trio._workflows.monitoring.stored_workflows import is_selected
+from casty_trio._workflows.records import UNFINISHED
+from casty_trio._workflows.store.records import QueueChange, RunQuery
+from casty_trio.errors import AskError, AskTimeoutError, RequestRefusedError, StoreUnavailableError
+
+if TYPE_CHECKING:
+    from casty_trio._node.runtime.runtime import ClusterRuntime
+
+
+PART_TIMEOUT: Final = 0.7
+"""Seconds that a member has for its part of a reply."""
+
+UNREACHABLE_TIMEOUT: Final = 0.1
+"""Seconds that an unreachable member has for its part of a reply. This node may still reach it."""
+
+WORKFLOW_TIMEOUT: Final = 4.0
+"""Seconds for which an action on a workflow waits for the store."""
+
+
+REFUSALS: Final = {
+    "unknown": "there is no workflow {}",
+    "ended": "the workflow {} has ended already. If it has failed or was cancelled, retry starts it again",
+    "exists": "the workflow {} cannot be retried, because it is neither failed nor cancelled",
+    "child": "the workflow {} is a child, whose result belongs to its parent: retry the parent",
+}
+"""The error messages for an action on a workflow, by the verdict of the store."""
+
+LAST_MEMBER: Final = "no other member could take over from {}: start another node first"
+
+type Control = requests.ControlWorkflow | BulkAction
+
+
+class Parts[T](NamedTuple):
+    """The replies of the members to one request, and the node ids of those that have not replied in time."""
+
+    of: dict[Member, T]
+    silent: tuple[str, ...]
+
+
+class ClusterView:
+    """Handles the queries and actions of an `Inspector` for the whole cluster, with the members and the store.
+
+    Parameters:
+        cluster: the services of the node.
+        own: provides the part of this node.
+        store: reads the store; None without one.
+    """
+
+    def __init__(self, cluster: ClusterRuntime, own: NodeView, store: StoreView | None) -> None:
+        self._node = cluster.node
+        self._runtime = cluster.node.runtime
+        self._cluster = cluster.cluster
+        self._life_cycle = cluster.life_cycle
+        self._runs = cluster.runs
+        self._own = own
+        self._store = store
+        self._forms: Forms = {}
+
+    async def query(self, request: requests.Query) -> object:  # noqa: C901 - one case for each query
+        """Return the result of a query, such as `Top` for `GetTop`. Only the records of the dashboard change.
+
+        Raises:
+            RequestRefusedError: it names a node or a type that does not exist.
+        """
+        match request:
+            case requests.GetCluster():
+                return await self._members_in_detail()
+            case requests.GetWorkers():
+                return await self._other_workers(request)
+            case requests.GetHistory():
+                return await self._history(request)
+            case requests.GetTop():
+                return await self._top(request)
+            case requests.GetEntity():
+                return await self._entity(request)
+            case requests.GetRunning():
+                return await self._running(request)
+            case requests.GetTree():
+                return await self._tree(request)
+            case requests.GetNetwork():
+                return await self._network(request)
+            case requests.GetDeadLetters():
+                return await self._dead_letters(request)
+            case requests.GetFailedMessages():
+                return FailedMessages() if self._store is None else await self._store.failed_messages(request)
+            case requests.GetStore():
+                return await self._store_in_detail(request)
+            case requests.GetWorkflows():
+                return await self._workflows(request)
+            case requests.EncodeStart():
+                return await self._encode_start(request)
+            case requests.GetQueues():
+                return QueueList() if self._store is None else await self._store.queues()
+            case requests.GetSchedules():
+                return ScheduleList() if self._store is None else await self._store.schedules(request)
+            case requests.CheckSession():
+                return await (self._end_session(request) if request.ends else self._has_session_ended(request))
+            case requests.RecordForm():
+                return await self._record_form(request)
+
+    async def act(self, request: requests.SingleAction, asker: str) -> None:
+        """Carry out an operator's action: on a workflow, a stored message or a node, or the deletion of a queue.
+
+        ``asker`` describes who has requested it, for the log.
+
+        Raises:
+            RequestRefusedError: it names something that does not exist or has ended, or removes the last member.
+            AskError: the store or the drained member has not replied.
+        """
+        self._node.cluster_log.info("%s %s", asker, await self._carry_out(request, asker))
+
+    async def _carry_out(self, request: requests.SingleAction, asker: str) -> str:
+        match request:
+            case requests.Resolve():
+                if self._store is None:
+                    raise RequestRefusedError(f"{self._runtime.node_id} has no store, so no stored message has failed")
+                await self._store.resolve(request.number, retry=request.retry)
+                return f"{'retries' if request.retry else 'discards'} the stored message {request.number}"
+            case requests.ControlWorkflow():
+                await self._control(request)
+                return _action_text(request, request.type, request.id)
+            case requests.DeleteQueue():
+                await self._delete_queue(request.name)
+                return f"deletes the queue {escaped(request.name)}"
+            case requests.Drain():
+                await self._drain(request)
+                return f"drains {request.node}"
+            case requests.Down():
+                self._down(request.node, asker)
+                return f"declares {request.node} down"
+
+    # --- Members ------------------------------------------------------------------------------------------------------
+
+    @property
+    def _members(self) -> list[Member]:
+        """The members, sorted by their node ids; only this node while it is in no cluster."""
+        is_member = self._runtime.uid in self._cluster.by_uid and self._life_cycle.ended is None
+        return sorted(self._cluster.members, key=lambda each: each.node_id) if is_member else [self._cluster.self_node]
+
+    def _named(self, node_id: str) -> list[Member]:
+        """Return the members named ``node_id``. After a restart, the old and the new member may both have that id."""
+        found = [member for member in self._members if member.node_id == node_id]
+        if not found:
+            known = ", ".join(member.node_id for member in self._members)
+            raise RequestRefusedError(f"{escaped(node_id)} is not a member: these are {known}")
+        return found
+
+    async def _gather[T](self, request: Request, part: type[T], members: Sequence[Member] | None = None) -> Parts[T]:
+        """Send a request to members concurrently, by default to all, and collect their replies of the type ``part``."""
+        members = self._members if members is None else members
+        found: dict[Member, T] = {}
+
+        async def add(member: Member) -> None:
+            is_suspected = member in self._cluster.state.unreachable or member.status >= MemberStatus.DOWN
+            try:
+                found[member] = await self._part(
+                    member, request, part, UNREACHABLE_TIMEOUT if is_suspected else PART_TIMEOUT
+                )
+            except AskError as error:
+                self._node.cluster_log.debug("%s does not reply to an inspection: %s", member.node_id, error)
+
+        async with anyio.create_task_group() as tasks:
+            for member in sorted(members, key=lambda each: each.uid == self._runtime.uid):  # the others can start sooner
+                tasks.start_soon(add, member)
+        silent = tuple(member.node_id for member in members if member not in found)
+        return Parts({member: found[member] for member in members if member in found}, silent)
+
+    async def _part[T](self, member: Member, request: Request, part: type[T], timeout: float) -> T:
+        if member.uid == self._runtime.uid:
+            own: Any = await self._own.part(request)
+            return own  # type: ignore[no-any-return] # the class of a part follows from its request
+        address = ActorAddress(self._runtime.name, requests.PATH, member.host, member.port, member.uid)
+
+        def create_message(slot: Any) -> requests.Inspect:
+            slot.omit_from_metrics()  # an open dashboard must not change the share of failing asks
+            return requests.ask_for(request, is_part=True)
+
+        reply = await self._runtime.ask(self._node.peers.ref(address, dial=False), create_message, timeout)
+        return requests.unpack(reply, part)
+
+    async def _other_workers(self, request: requests.GetWorkers) -> list[NodeReport]:
+        own = self._cluster.self_node
+        # A member with this node's id is its previous start, whose series would be the same.
+        neighbours = [each for each in self._members if each.host == own.host and each.node_id != own.node_id]
+        parts = await self._gather(request, list[NodeReport], neighbours)
+        return list({report.node_id: report for part in parts.of.values() for report in part}.values())
+
+    async def _members_in_detail(self) -> ClusterDetail:
+        members = self._members
+        state = self._cluster.state
+        parts = await self._gather(requests.GetCluster(), MemberPart, members)
+
+        def in_detail(member: Member) -> MemberDetail:
+            part = parts.of.get(member)
+            is_leaving = part is not None and part.is_leaving  # it hands its shards over before its status changes
+            return MemberDetail(
+                member.node_id,
+                format_address(member.host, member.port),
+                str(max(member.status, MemberStatus.LEAVING) if is_leaving else member.status),
+                member.roles,
+                is_reachable=member not in state.unreachable,
+                is_leader=member == state.leader,
+                report=None if part is None else part.report,
+                shards={} if part is None else part.shards,
+                broken_links=() if part is None else part.broken_links,
+            )
+
+        # A member knows only the losses since its own start. The latest time of each node id comes last, and so is kept.
+        lost = dict(sorted(each for part in parts.of.values() for each in part.lost.items()))
+        return ClusterDetail(self._runtime.name, self._runtime.node_id, tuple(map(in_detail, members)), parts.silent, lost)
+
+    async def _drain(self, request: requests.Drain) -> None:
+        drained = self._named(request.node)
+        parts = await self._gather(requests.GetCluster(), MemberPart)
+        if all(member in drained or part.is_leaving for member, part in parts.of.items()):
+            raise RequestRefusedError(LAST_MEMBER.format(request.node))
+        if not (await self._gather(request, type(None), drained)).of:
+            raise AskTimeoutError(f"{request.node} does not reply: if it has died, declare it down")
+
+    def _down(self, node_id: str, asker: str) -> None:
+        downed = self._named(node_id)
+        if all(member in downed or member.status >= MemberStatus.DOWN for member in self._members):
+            raise RequestRefusedError(LAST_MEMBER.format(node_id))
+        self._cluster.down([member.uid for member in downed], f"requested by {asker}")
+
+    # --- The sessions and forms of the dashboard ----------------------------------------------------------------------
+
+    async def _end_session(self, request: requests.CheckSession) -> bool:
+        await self._gather(request, bool)
+        if self._store is not None:
+            await self._store.write_logout(request.key)
+        return True
+
+    async def _has_session_ended(self, request: requests.CheckSession) -> bool:
+        asked = self._members
+        if self._store is not None:
+            with suppress(StoreUnavailableError):
+                if await self._store.has_session_ended(request):
+                    return True
+                asked = [self._cluster.self_node]  # the store lacks a logout that has happened during its outage
+        return any((await self._gather(request, bool, asked)).of.values())
+
+    async def _record_form(self, request: requests.RecordForm) -> requests.FormState:
+        if self._store is not None:
+            try:
+                return await self._store.write_form(request.key, request.state)
+            except StoreUnavailableError:
+                if request.needs_store:
+                    raise
+        return remember_form(self._forms, request.key, request.state)
+
+    # --- Actors -------------------------------------------------------------------------------------------------------
+
+    async def _history(self, request: requests.GetHistory) -> History:
+        parts = await self._gather(request, list[Sample])
+        samples = {member.node_id: part for member, part in parts.of.items()}
+        return join_samples(samples, self._runtime.env.wall_time(), parts.silent)
+
+    async def _top(self, request: requests.GetTop) -> Top:
+        parts = await self._gather(request, Top)
+
+        def worst(lists: Iterable[Sequence[Activity]], measure: Callable[[Activity], float]) -> tuple[Activity, ...]:
+            return tuple(heapq.nlargest(request.limit, (each for found in lists for each in found), key=measure))
+
+        tops = parts.of.values()
+        return Top(
+            worst((top.busiest for top in tops), lambda each: each.rate),
+            worst((top.queued for top in tops), lambda each: each.queued),
+            worst((top.stuck for top in tops), lambda each: each.busy_for or 0.0),
+            worst((top.failing for top in tops), lambda each: each.failures),
+            worst((top.waiting for top in tops), lambda each: max((calls.age for calls in each.waiting), default=0.0)),
+            parts.silent,
+        )
+
+    async def _entity(self, request: requests.GetEntity) -> EntityDetail:
+        store = self._store
+        stored = EntityDetail(request.type, request.id)
+        if store is None or not request.type:
+            parts = await self._gather(request, EntityPart)
+        else:
+            node_ids = {member.uid: member.node_id for member in self._members}
+            parts, stored = await _both(
+                lambda: self._gather(request, EntityPart), lambda: store.entity(request.type, request.id, node_ids)
+            )
+        if stored.workflow is not None:
+            return replace(stored, silent=parts.silent)
+
+        best = max(parts.of.values(), key=lambda part: (part.rank, part.shard is not None), default=EntityPart(()))
+        types = sorted({name for part in parts.of.values() for name in part.types})
+
+        # A member that has not replied may run the actor. So a request is only refused if all members have replied.
+        if not request.type:
+            top_level, *below = request.id.split("/")
+            # The path of an entity or a workflow is looked up again with its type, because it may have stored data.
+            if top_level in types and len(below) == 1:
+                return await self._entity(requests.GetEntity(top_level, unquote(below[0])))
+            if best.activity is None and not parts.silent:
+                raise RequestRefusedError(f"no member runs an actor at /{escaped(request.id)}")
+        elif best.shard is None and not parts.silent and stored == EntityDetail(request.type, request.id):
+            if request.type in types:
+                raise RequestRefusedError(f"there is no workflow {escaped(request.type)}/{escaped(request.id)}")
+            raise _unknown_type(request.type, types)
+
+        if best.state is not None:
+            stored = replace(stored, state=best.state, revision=best.revision, state_revision=best.revision)
+        live = {name: getattr(best, name) for name in ("shard", "node", "activity", "message", "stack", "mailbox")}
+        return replace(stored, **live, silent=parts.silent)
+
+    async def _running(self, request: requests.GetRunning) -> RunningEntities:
+        parts = await self._gather(request, RunningPart)
+        types = sorted({name for part in parts.of.values() for name in part.types})
+        if request.type not in types and not parts.silent:
+            raise _unknown_type(request.type, types)
+
+        found = sorted((entity_id, member.node_id) for member, part in parts.of.items() for entity_id in part.ids)
+        page = tuple(RunningEntity(*each) for each in found[: request.limit])
+        after = page[-1].id if len(found) > len(page) else None
+        return RunningEntities(page, after, parts.silent)
+
+    async def _tree(self, request: requests.GetTree) -> Tree:
+        node_id = request.node or self._runtime.node_id
+        parts = await self._gather(request, Tree, self._named(node_id))
+        return next(iter(parts.of.values()), Tree(node_id, silent=parts.silent))
+
+    async def _network(self, request: requests.GetNetwork) -> NetworkDetail:
+        node_id = request.node or self._runtime.node_id
+        parts = await self._gather(request, NetworkDetail, self._named(node_id))
+        return next(iter(parts.of.values()), NetworkDetail(node_id, silent=parts.silent))
+
+    async def _dead_letters(self, request: requests.GetDeadLetters) -> DeadLetters:
+        parts = await self._gather(request, list[DeadLetterDetail])
+        letters = (each for part in parts.of.values() for each in part)
+        return DeadLetters(tuple(heapq.nlargest(request.limit, letters, key=lambda each: each.at)), parts.silent)
+
+    async def _store_in_detail(self, request: requests.GetStore) -> StoreDetail:
+        if self._store is None:
+            return StoreDetail()
+        parts, contents = await _both(lambda: self._gather(request, MemberPart), self._store.contents)
+        reports = {member.node_id: part.report.store for member, part in parts.of.items() if part.report.store is not None}
+        worst_first = sorted(reports.values(), key=lambda report: report.available)
+        return replace(
+            contents,
+            unavailable_on=tuple(node_id for node_id, report in reports.items() if not report.available),
+            last_error=next((report.last_error for report in worst_first if report.last_error), None),
+            unstored=sum(report.unstored for report in worst_first),
+            oldest_unstored=max((report.oldest_unstored for report in worst_first), default=0.0),
+            silent=parts.silent,
+        )
+
+    # --- Workflows ----------------------------------------------------------------------------------------------------
+
+    async def _workflows(self, request: requests.GetWorkflows) -> Workflows:
+        store = self._store
+        if store is None:
+            return Workflows(counts={})
+        parts, page = await _both(lambda: self._gather(request, list[str]), lambda: store.workflows(request))
+        types = sorted({*page.types, *(name for part in parts.of.values() for name in part)})
+        if request.query.kind in ("", *types) or parts.silent or page.store_error:
+            return replace(page, types=tuple(types))
+        known = ", ".join(types) or "none"
+        raise RequestRefusedError(f"no member has the type of workflows {escaped(request.query.kind)}: these are {known}")
+
+    async def control_page(self, request: requests.ControlPage, asker: str) -> requests.PageControlled:
+        """Retry, resume or cancel one page of a list, in one transaction. ``asker`` names the sender in the log."""
+        if self._store is None:
+            raise RequestRefusedError(f"{self._runtime.node_id} has no store, so it has no workflows")
+        bulk = request.bulk
+        changed, rest = await bulk.change_page(
+            self._runs, self._runtime.env, WORKFLOW_TIMEOUT, partial(is_selected, request)
+        )
+        if rest is None and not bulk.query.before:  # nothing matches: this refuses a type with a typing error
+            await self._workflows(requests.GetWorkflows(bulk.query, 0, 1))
+        for run in changed:
+            self._node.cluster_log.info("%s %s", asker, _action_text(bulk, run.kind, run.id))
+        return requests.PageControlled(len(changed), None if rest is None else replace(request, bulk=rest))
+
+    async def _control(self, request: requests.ControlWorkflow) -> None:
+        verdict = "unknown"
+        if self._store is not None and is_storable(request.type) and is_storable(request.id):
+            command = order_command(request.action, request.type, request.id, request.order)
+            command = repeatable(command, self._runtime.env, WORKFLOW_TIMEOUT)
+            verdict = (await self._runs.request(Apply(command), WORKFLOW_TIMEOUT)).verdict
+        if verdict in REFUSALS:
+            raise RequestRefusedError(REFUSALS[verdict].format(escaped(f"{request.type}/{request.id}")))
+        with suppress(AskError):  # this waits briefly for the worker, so that the operator's next page shows the effect
+            await self._runs.request(Describe(request.type, request.id), WORKFLOW_TIMEOUT)
+
+    async def _delete_queue(self, name: str) -> None:
+        unknown = RequestRefusedError(f"there is no queue {name!r:.200}")
+        if not (name and is_storable(name)):
+            raise unknown
+        parts = await self._gather(requests.GetCluster(), MemberPart)
+        for each in (each for part in parts.of.values() for each in part.report.types):
+            if each.workflows is not None and each.workflows.queue == name:
+                raise RequestRefusedError(f"{each.name} declares the queue {name!r}: deploy a version without it first")
+        if (await self._runs.request(FindRuns(RunQuery(statuses=UNFINISHED, queue=name, limit=1)), WORKFLOW_TIMEOUT)).found:
+            raise RequestRefusedError(f"the queue {name!r} has unfinished workflows: let them end, or cancel them")
+        change = QueueChange(name, is_paused=False, resets=True, hides=True)
+        if (await self._runs.request(ChangeQueue(change), WORKFLOW_TIMEOUT)).verdict == "unknown":
+            raise unknown
+
+    async def _encode_start(self, request: requests.EncodeStart) -> EncodedStart:
+        parts = await self._gather(request, EncodedStart)
+        types = tuple(sorted({name for part in parts.of.values() for name in part.types}))
+        if parts.silent and request.type not in types:
+            raise AskTimeoutError(
+                f"{', '.join(parts.silent)} did not reply, and no other node serves {escaped(request.type)}"
+            )
+        return replace(max(parts.of.values(), key=lambda part: (part.command is not None, part.refusal)), types=types)
+
+
+def _unknown_type(name: str, types: Sequence[str]) -> RequestRefusedError:
+    known = ", ".join(types) or "none"
+    return RequestRefusedError(f"no member has the sharded type {escaped(name)}: the types are {known}")
+
+
+def _action_text(request: Control, kind: str, workflow_id: str) -> str:
+    verb = "retries" if request.action == "retry" else f"{request.action}s"
+    how = " by force" * request.order.force + " with its stored results" * request.order.accept_stored
+    return f"{verb} {escaped(kind)}/{escaped(workflow_id)}{how}"
+
+
+async def _both[T, U](first: Callable[[], Awaitable[T]], second: Callable[[], Awaitable[U]]) -> tuple[T, U]:
+    """Await two calls concurrently."""
+    firsts = list[T]()
+    seconds = list[U]()
+
+    async def run_second() -> None:
+        seconds.append(await second())
+
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(run_second)
+        firsts.append(await first())
+    return firsts[0], seconds[0]

@@ -1,0 +1,4 @@
+"""The runs in SQLite.
+
+Start with `runs`, which has the transactions.
+"""

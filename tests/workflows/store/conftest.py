@@ -1,0 +1,10 @@
+from __future__ import annotations
+
+import pytest
+
+from tests.workflows.store.rows import shared_database
+
+
+@pytest.fixture(scope="module", params=["sqlite", "postgres"])
+def database(request: pytest.FixtureRequest) -> str:
+    return shared_database() if request.param == "postgres" else ""
