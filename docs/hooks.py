@@ -1,6 +1,6 @@
-"""Hooks of MkDocs, which fill the generated pages, and turn guarantees and public names into links.
+"""Hooks of MkDocs, which fill the generated pages, and turn guarantees, examples and public names into links.
 
-The tests load this file where MkDocs is not installed, so it imports MkDocs only for annotations.
+The tests load this file where MkDocs is not installed, so it does not import MkDocs at the top.
 """
 
 from __future__ import annotations
@@ -21,10 +21,12 @@ from casty_trio.workflows import Queues, Schedules
 
 if TYPE_CHECKING:
     from mkdocs.config.defaults import MkDocsConfig
+    from mkdocs.structure.files import Files
     from mkdocs.structure.nav import Navigation
     from mkdocs.structure.pages import Page
 
-CHANGELOG = Path(__file__).parents[1] / "CHANGELOG.md"
+ROOT = Path(__file__).parents[1]
+CHANGELOG = ROOT / "CHANGELOG.md"
 MARK = "<!-- records -->"
 METHODS = (
     *(method for name, method in vars(Inspector).items() if not name.startswith("_")),
@@ -45,6 +47,9 @@ GUARANTEE = re.compile(rf"^\*\*(?P<number>{NUMBER})\. (?P<title>.+?)\.?\*\*\s*",
 # Some products have the name of a guarantee, as in "Amazon S3" and "S3-compatible".
 MENTION = re.compile(rf"(?<!Amazon\s)(?<!AWS\s)(?<!Apple\s)(?<![\w/-]){NUMBER}(?![\w-])")
 LINK_OF_NUMBERS = re.compile(rf'<a href="(?!http)[^"]*">(?P<text>{NUMBER}(?:(?:,|\s|and|or|to)+{NUMBER})*)</a>')
+
+EXAMPLE = re.compile(r"(?<!\[)`(?P<path>examples/[\w/]+(?:\.py|/))`")
+LANGUAGES = {".py": "python", ".html": "html"}
 
 # The headings and fields of the API pages come from mkdocstrings, and those of the records from `section`.
 DEFINITION = re.compile(
@@ -90,6 +95,46 @@ def add_guarantee_headings(markdown: str) -> str:
         return f"{level} {number}. {title} {{ #{number} .guarantee }}\n\n"
 
     return GUARANTEE.sub(heading, markdown)
+
+
+def page_of_example(path: str) -> str:
+    return path.removesuffix("/").removesuffix(".py") + ".md"
+
+
+def link_examples(markdown: str, page_file: str) -> str:
+    """Link each path of an example, such as `examples/bank.py` or `examples/room/`, to the page that shows it."""
+
+    def add_link(example: re.Match[str]) -> str:
+        target = posixpath.relpath(page_of_example(example["path"]), posixpath.dirname(page_file))
+        return f"[{example[0]}]({target})"
+
+    return EXAMPLE.sub(add_link, markdown)
+
+
+def listing(file: Path) -> str:
+    """Return the code of a file, and its output if that is recorded."""
+    markdown = f"````{LANGUAGES[file.suffix]}\n{file.read_text(encoding='utf-8')}````\n"
+    output = file.with_suffix(".out")
+    if output.exists():
+        markdown += f"\nOutput:\n\n```text\n{output.read_text(encoding='utf-8')}```\n"
+    return markdown
+
+
+def show_example(path: str) -> str:
+    """Return the page of an example. That of a folder has its README and all its programs."""
+    example = ROOT / path
+    parts = ["---\nsearch: { exclude: true }\nhide: [navigation]\n---", f"# {path}"]
+    if example.is_file():
+        return "\n\n".join([*parts, listing(example)])
+
+    readme = example / "README.md"
+    if readme.exists():
+        _title, _, text = readme.read_text(encoding="utf-8").partition("\n")
+        parts.append(text.replace("](../../docs/", "](../"))
+    for file in sorted(example.rglob("*")):
+        if file.suffix in LANGUAGES:
+            parts += [f"## `{file.relative_to(example).as_posix()}`", listing(file)]
+    return "\n\n".join(parts)
 
 
 def find_guarantees(pages: dict[str, str]) -> dict[str, str]:
@@ -191,8 +236,23 @@ def find_targets(nav: Navigation) -> tuple[dict[str, str], dict[str, str]]:
     return find_guarantees(pages), find_names(pages)
 
 
+def on_files(files: Files, config: MkDocsConfig, **_: object) -> None:
+    """Add a page for each example that a page names. One that does not exist gets none, so its link fails the build."""
+    from mkdocs.structure.files import File, InclusionLevel
+
+    paths = {path for page in files.documentation_pages() for path in EXAMPLE.findall(page.content_string)}
+    for path in sorted(paths):
+        if (ROOT / path).exists():
+            content = show_example(path)
+            files.append(File.generated(config, page_of_example(path), content=content, inclusion=InclusionLevel.NOT_IN_NAV))
+
+
 def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
-    """Fill the changelog and the page of the records, and give the guarantees their headings."""
+    """Link the examples, fill the changelog and the page of the records, and give the guarantees their headings."""
+    if page.url.startswith("examples/"):
+        return markdown
+
+    markdown = link_examples(markdown, page.file.src_uri)
     if page.url.startswith(GUARANTEE_PAGES):
         return add_guarantee_headings(markdown)
     if page.file.src_uri == "reference/changelog.md":

@@ -115,3 +115,15 @@ def test_public_name_links_to_its_description(code: str, anchor: str) -> None:
 @pytest.mark.parametrize("code", ["job", "add", "limit", "Queue.hidden", "asyncio.Queue", "Unknown"])
 def test_ambiguous_or_undocumented_name_gets_no_link(code: str) -> None:
     assert link_names(f"<code>{code}</code>") == f"<code>{code}</code>"
+
+
+@pytest.mark.parametrize(("path", "page"), [("examples/guides/spy.py", "guides/spy.md"), ("examples/room/", "room.md")])
+def test_path_of_an_example_links_to_its_page(path: str, page: str) -> None:
+    assert HOOKS["link_examples"](f"See `{path}`.", "how-to/a.md") == f"See [`{path}`](../examples/{page})."
+
+
+def test_page_of_a_folder_has_its_programs_and_their_output() -> None:
+    page = HOOKS["show_example"]("examples/vault/")
+
+    for name in ("box.py", "run.py", "run.out"):
+        assert (ROOT / "examples/vault" / name).read_text(encoding="utf-8") in page
