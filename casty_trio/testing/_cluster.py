@@ -11,7 +11,7 @@ from typing import Final, Self
 import cattrs
 import trio
 
-from casty_trio._base.failures import exit_nursery
+from casty_trio._base.failures import exit_nursery, unwrap_group
 from casty_trio._base.settings import Settings, SettingsSection
 from casty_trio._base.validation import check_callable, check_count, check_given
 from casty_trio._client.client import ClusterClient
@@ -30,7 +30,7 @@ class SimulatedCluster:
     """Nodes ``node-1``, ``node-2`` and so on in a simulation, each on the host of that name. They share a `MemoryStore`.
 
     The block starts when all nodes are up, and their start functions have returned. At its end, they shut down. If a node
-    fails, the block raises its error.
+    fails before it is up, the call that starts it raises its error. If it fails later, the block does.
 
     Parameters:
         sim: the simulation.
@@ -111,6 +111,7 @@ class SimulatedCluster:
 
         Raises:
             UsageError: one of these hosts runs a program, or the call is outside the block of the cluster.
+            Exception: the error of the first node that fails before it is up, for example because its release is refused.
         """
         if self._nursery is None:
             raise UsageError("the cluster is not running: use it inside its async with block")
@@ -120,15 +121,23 @@ class SimulatedCluster:
                 raise UsageError(f"{host.name} is running: stop it or crash it first")
             await host.wait_ended()  # a crashed program may still unwind
 
+        errors: list[BaseException] = []
         for host, started in hosts.items():
-            self._nursery.start_soon(self._run_host, host, len(hosts), started)
-        for started in hosts.values():
-            await started.wait()
+            self._nursery.start_soon(self._run_host, host, len(hosts), started, errors)
+        try:
+            for started in hosts.values():
+                await started.wait()
+        finally:
+            for started in hosts.values():
+                started.set()  # after a cancellation, later errors go to the block
+            if errors:
+                raise errors[0]
 
-    async def _run_host(self, host: SimulatedHost, members: int, started: trio.Event) -> None:
+    async def _run_host(self, host: SimulatedHost, members: int, started: trio.Event, errors: list[BaseException]) -> None:
         async def run_start_function(system: ClusteredActorSystem) -> None:
             if inspect.isawaitable(result := self._start(system)):
                 await result
+            await system._cluster.entities.wait_checked()  # pyright: ignore[reportPrivateUsage] # the checks are not public
             await system.wait_for(members)
             started.set()
 
@@ -139,9 +148,14 @@ class SimulatedCluster:
                 await host.wait_terminated()
                 nursery.cancel_scope.cancel()
 
-        await host.run(run_node)
+        try:
+            await host.run(run_node)
+        except Exception as error:
+            if started.is_set():
+                raise
+            errors.append(unwrap_group(error, trio.Cancelled))
         self._systems.pop(host.name, None)
-        started.set()  # it may have crashed or stopped before it was up
+        started.set()  # it may have failed, crashed or stopped before it was up
 
     async def stop(self, *names: str) -> None:
         """Shut nodes down concurrently, as SIGTERM does, and wait until they have ended. A paused node resumes for that.
@@ -154,6 +168,8 @@ class SimulatedCluster:
 
     async def roll(self, start: StartFunction | None = None) -> None:
         """Stop each running node and start it again, one after the other, as a rolling deploy does.
+
+        If a node fails to start, this raises its error. That node stays down, and the others keep running.
 
         Parameters:
             start: the start function of a new release. It replaces the previous one, also for later starts.

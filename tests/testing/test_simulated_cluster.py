@@ -40,6 +40,10 @@ def serve(node: ClusteredActorSystem) -> None:
     node.serve(Account)
 
 
+async def deposit(node: ClusteredActorSystem) -> int:
+    return await node.entity(Account, "ann").deposit(1)
+
+
 @pytest.mark.parametrize("seed", long_after(1, range(10)))
 def test_state_survives_a_deploy_and_a_crash(seed) -> None:
     async def scenario(sim: Simulation) -> None:
@@ -128,6 +132,41 @@ def test_error_leaves_the_block_without_a_group(place) -> None:
             await cluster.roll(lambda node: fail_in("later start"))
 
     with pytest.raises(KeyError, match=place):
+        simulate(scenario, seed=1, quiet=True)
+
+
+@pytest.mark.parametrize("nodes", [1, 2])
+def test_roll_raises_at_the_first_node_of_a_refused_release(nodes) -> None:
+    class Account(Entity[list[str]]):
+        pass
+
+    async def scenario(sim: Simulation) -> None:
+        async with SimulatedCluster(sim, serve, nodes=nodes) as cluster:
+            await deposit(cluster.nodes["node-1"])
+            with pytest.raises(UsageError, match="Account cannot read its stored states"):
+                await cluster.roll(lambda node: node.serve(Account))
+            assert [await deposit(node) for node in cluster.nodes.values()] == [2] * (nodes - 1)
+
+    simulate(scenario, seed=1)
+
+
+@pytest.mark.parametrize("delay", [1, 20], ids=["before", "after"])
+def test_error_of_a_node_is_not_lost_around_the_cancellation_of_its_start(delay) -> None:
+    async def start(node: ClusteredActorSystem) -> None:
+        if node.node_id == "node-2":
+            await trio.sleep_forever()
+        await trio.sleep(delay)
+        raise KeyError(node.node_id)
+
+    async def scenario(sim: Simulation) -> None:
+        async with SimulatedCluster(sim, serve, nodes=1) as cluster:
+            await cluster.stop("node-1")
+            await cluster.roll(start)
+            with trio.move_on_after(10):
+                await cluster.start("node-1", "node-2")
+            await trio.sleep(30)
+
+    with pytest.raises(KeyError, match="node-1"):
         simulate(scenario, seed=1, quiet=True)
 
 
