@@ -1,6 +1,7 @@
 """The WebSocket gateway. It is a client of the cluster, so a deploy of the nodes closes no WebSocket. See README.md."""
 
 import os
+import re
 import uuid
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
@@ -42,12 +43,14 @@ app = FastAPI(lifespan=lifespan)
 web.install(app)
 
 
-@app.websocket("/rooms/{tenant}/{name}")
-async def connect(websocket: WebSocket, tenant: str, name: str, token: str) -> None:
+@app.websocket("/rooms/{room_id:path}")
+async def connect(websocket: WebSocket, room_id: str, token: str) -> None:
     await websocket.accept()  # first, because a page cannot read why a handshake was refused
     try:
+        if not re.fullmatch(r"[\w-]{1,40}/[\w-]{1,40}", room_id):
+            raise Refused("A room is called TENANT/NAME, with up to 40 letters or digits each.")
         with CALLER.set(log_in(token)):
-            await serve(websocket, websocket.state.client, f"{tenant}/{name}")
+            await serve(websocket, websocket.state.client, room_id)
     except* WebSocketDisconnect:
         pass
     except* Refused as errors:

@@ -117,6 +117,8 @@ class Room(Actor):
     async def _answer(self, answer_id: str, question: str) -> None:
         """Its timer stays in the store until this returns. So after a deploy or a crash, it continues the saved text."""
         saved = self._find(answer_id)
+        if saved and saved.done:  # a crash came between the last token and the end of the timer
+            return
         async with aclosing(generate(question, saved.text if saved else "")) as tokens:
             async for token in tokens:
                 async with self._lock:

@@ -135,13 +135,16 @@ def test_deploy_and_kills_lose_no_post_show_none_twice_and_finish_each_answer(tm
         assert not any("Traceback" in server.log for server in servers.all)
 
 
-def test_gateway_refuses_unknown_users_and_bad_posts(tmp_path):
+def test_gateway_refuses_unknown_users_bad_rooms_and_bad_posts(tmp_path):
     bad_posts = ["{", b"{}", '{"id": "1", "text": "\\ud800"}', json.dumps({"id": "1", "text": "x" * 501})]
     with Servers(tmp_path, str(tmp_path / "rooms.db")) as servers:
         servers.node()
         gateway = servers.gateway()
         with open_room(gateway, "acme/lobby", "nobody") as socket, pytest.raises(ConnectionClosed, match=r"1008.*unknown"):
             socket.recv(PATIENCE)
+        for room in ("lobby", "acme/a%00", "acme/" + "x" * 1000):
+            with open_room(gateway, room, "ann") as socket, pytest.raises(ConnectionClosed, match=r"1008.*TENANT/NAME"):
+                socket.recv(PATIENCE)
         for post in bad_posts:
             with open_room(gateway, "acme/lobby", "ann") as socket:
                 socket.send(post)
