@@ -1,6 +1,7 @@
 """`@middleware` of an `Actor` and of an `Entity`."""
 
 import functools
+import secrets
 from collections.abc import AsyncIterator
 from contextlib import suppress
 
@@ -12,9 +13,12 @@ from casty_trio import (
     ApplicationError,
     Behaviors,
     Carried,
+    ClusterClient,
+    ClusteredActorSystem,
     Entity,
     IncomingCall,
     ServiceKey,
+    SyncClient,
     Workflow,
     idempotent,
     kept,
@@ -22,6 +26,7 @@ from casty_trio import (
     reentrant,
 )
 from casty_trio.errors import ActorFailedError, MissingValueError, UsageError
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import TestSystem
 
 pytestmark = pytest.mark.anyio
@@ -123,6 +128,31 @@ async def test_each_call_tell_and_stream_is_checked(place, user, expected):
                         await anext(items)
         await system.settle()
     assert events == [expected] * 8
+
+
+async def test_calls_of_clients_are_checked():
+    """L45."""
+    secret = secrets.token_urlsafe(32)
+
+    def blocking(address):
+        with SyncClient([address], "app", secret=secret) as client, USER.set("eve"):
+            with pytest.raises(ForbiddenError):
+                client.proxy(Room, "a").call(Room.plain)
+            with pytest.raises(ForbiddenError):
+                client.entity(Account, "a").call(Account.deposit, 1)
+
+    async with (
+        ClusteredActorSystem("app", store=MemoryStore(), secret=secret) as node,
+        ClusterClient([node.address], "app", secret=secret) as client,
+    ):
+        node.spawn(Behaviors.sharded(Room))
+        node.serve(Account)
+        await anyio.to_thread.run_sync(blocking, node.address)
+        with USER.set("eve"), pytest.raises(ForbiddenError):
+            await client.proxy(Room, "a").plain()
+        with USER.set("ann"):
+            assert await client.entity(Account, "a").deposit(2) == 2
+    assert events == ["refused"] * 3
 
 
 async def test_call_without_a_value_is_refused():
