@@ -358,22 +358,26 @@ class Inspector:
         check_count("number", number, 0, LAST_NUMBER)
         await self._send(requests.Resolve(number, retry=False))
 
-    async def drain(self, node: str) -> None:
+    async def drain(self, node: str, *, uid: int = 0) -> None:
         """Let the member whose node id is ``node`` hand over its shards, singletons and clients, and leave the cluster.
 
         The call returns when the member starts to leave. As after `ClusteredActorSystem.leave`, its process keeps running,
         and never joins again. Stop the process when it is no longer a member. Draining the last member is refused.
+        For ``uid``, see `down`.
         """
         check_text("node", node)
-        await self._send(requests.Drain(node))
+        check_count("uid", uid, 0, LAST_NUMBER)
+        await self._send(requests.Drain(node, uid))
 
-    async def down(self, node: str) -> None:
+    async def down(self, node: str, *, uid: int = 0) -> None:
         """Declare the member whose node id is ``node`` down, as `ClusteredActorSystem.down` does. It may be unreachable.
 
-        Downing the last member is refused.
+        Downing the last member is refused. With the ``uid`` of a member from `cluster`, the call affects only that start of
+        the node, and is refused if the node has started again since.
         """
         check_text("node", node)
-        await self._send(requests.Down(node))
+        check_count("uid", uid, 0, LAST_NUMBER)
+        await self._send(requests.Down(node, uid))
 
     async def _ask[T](self, request: Request, result: type[T]) -> T:
         return requests.unpack(await self._send(request), result)

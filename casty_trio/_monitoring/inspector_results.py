@@ -28,6 +28,7 @@ class MemberDetail(msgspec.Struct, frozen=True):
         report: its measurements; None if it did not reply.
         shards: the numbers of its shards, for each sharded type.
         broken_links: the pairs of node ids that cannot connect to each other, as this member sees them.
+        uid: the number of this start of the node; 0 if the asked node runs 0.2.0.
     """
 
     node: str
@@ -39,6 +40,7 @@ class MemberDetail(msgspec.Struct, frozen=True):
     report: NodeReport | None = None
     shards: dict[str, tuple[int, ...]] = {}
     broken_links: tuple[tuple[str, str], ...] = ()
+    uid: int = 0
 
 
 class ClusterDetail(msgspec.Struct, frozen=True):

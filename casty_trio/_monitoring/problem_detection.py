@@ -228,10 +228,8 @@ def problem_of_queue(queue: QueueReport) -> Problem | None:
 
 
 def has_failed(store: StoreReport) -> bool:
-    """Whether calls of a store fail. It is also not ``available`` while one call takes long, as on a busy machine."""
-    # Only the text of `StoreCalls.problem` tells the two apart. A call that hangs for good fails at its timeout.
-    only_waits = " has not replied for " in store.last_error and " has failed for " not in store.last_error
-    return not (store.available or only_waits)
+    """Whether calls of a store fail or hang for long. A short wait, as on a busy machine, also clears ``available``."""
+    return not (store.available or 0 < store.hanging_for < SEVERE_AFTER)
 
 
 def _of_node(report: NodeReport, seen_by: str) -> Iterator[Problem]:

@@ -200,10 +200,12 @@ class Resolve(_Request, frozen=True):
 
 class Drain(_Request, frozen=True):
     node: str
+    uid: int = 0
 
 
 class Down(_Request, frozen=True):
     node: str
+    uid: int = 0
 
 
 Query = (

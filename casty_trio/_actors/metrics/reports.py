@@ -194,6 +194,7 @@ class StoreReport(msgspec.Struct, frozen=True, kw_only=True):
         name: class of the store, such as ``PostgresStore``.
         available: whether the last calls have succeeded, and none has hung for half a second.
         last_error: why the store is unavailable, or was the last time; "" if it never was. It is in no metric.
+        hanging_for: age of the oldest call without a reply; 0 if there is none, or if calls fail. It is in no metric.
         actors: number of running durable actors.
         unstored: number of changes that are not stored yet.
         oldest_unstored: age of the oldest of them; 0 if there is none.
@@ -213,6 +214,7 @@ class StoreReport(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     available: bool = True
     last_error: str = ""
+    hanging_for: float = 0.0
     actors: int = 0
     unstored: int = 0
     oldest_unstored: float = 0.0

@@ -174,7 +174,7 @@ class ClusterView:
                 await self._drain(request)
                 return f"drains {request.node}"
             case requests.Down():
-                self._down(request.node, asker)
+                self._down(request, asker)
                 return f"declares {request.node} down"
 
     # --- Members ------------------------------------------------------------------------------------------------------
@@ -185,12 +185,14 @@ class ClusterView:
         is_member = self._runtime.uid in self._cluster.by_uid and self._life_cycle.ended is None
         return sorted(self._cluster.members, key=lambda each: each.node_id) if is_member else [self._cluster.self_node]
 
-    def _named(self, node_id: str) -> list[Member]:
-        """Return the members named ``node_id``. After a restart, the old and the new member may both have that id."""
+    def _named(self, node_id: str, uid: int = 0) -> list[Member]:
+        """Return the members named ``node_id``. After a restart, there may be two, and a ``uid`` selects one."""
         found = [member for member in self._members if member.node_id == node_id]
         if not found:
             known = ", ".join(member.node_id for member in self._members)
             raise RequestRefusedError(f"{escaped(node_id)} is not a member: these are {known}")
+        if uid and not (found := [member for member in found if member.uid == uid]):
+            raise RequestRefusedError(f"{node_id} has joined again as a new member, so nothing was done: check it first")
         return found
 
     async def _gather[T](self, request: Request, part: type[T], members: Sequence[Member] | None = None) -> Parts[T]:
@@ -251,6 +253,7 @@ class ClusterView:
                 report=None if part is None else part.report,
                 shards={} if part is None else part.shards,
                 broken_links=() if part is None else part.broken_links,
+                uid=member.uid,
             )
 
         # A member knows only the losses since its own start. The latest time of each node id comes last, and so is kept.
@@ -258,17 +261,17 @@ class ClusterView:
         return ClusterDetail(self._runtime.name, self._runtime.node_id, tuple(map(in_detail, members)), parts.silent, lost)
 
     async def _drain(self, request: requests.Drain) -> None:
-        drained = self._named(request.node)
+        drained = self._named(request.node, request.uid)
         parts = await self._gather(requests.GetCluster(), MemberPart)
         if all(member in drained or part.is_leaving for member, part in parts.of.items()):
             raise RequestRefusedError(LAST_MEMBER.format(request.node))
         if not (await self._gather(request, type(None), drained)).of:
             raise AskTimeoutError(f"{request.node} does not reply: if it has died, declare it down")
 
-    def _down(self, node_id: str, asker: str) -> None:
-        downed = self._named(node_id)
+    def _down(self, request: requests.Down, asker: str) -> None:
+        downed = self._named(request.node, request.uid)
         if all(member in downed or member.status >= MemberStatus.DOWN for member in self._members):
-            raise RequestRefusedError(LAST_MEMBER.format(node_id))
+            raise RequestRefusedError(LAST_MEMBER.format(request.node))
         self._cluster.down([member.uid for member in downed], f"requested by {asker}")
 
     # --- The sessions and forms of the dashboard ----------------------------------------------------------------------

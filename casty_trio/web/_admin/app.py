@@ -9,10 +9,11 @@ from functools import partial
 
 from starlette.applications import Starlette
 from starlette.middleware import Middleware
+from starlette.middleware.exceptions import ExceptionMiddleware
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse, RedirectResponse, Response
 from starlette.routing import Mount, Route, Router
-from starlette.types import ExceptionHandler, Receive, Scope, Send
+from starlette.types import Receive, Scope, Send
 
 from casty_trio._base.logs import Log, library_logger
 from casty_trio._base.validation import check_flag, import_extra, refuse
@@ -81,12 +82,12 @@ def admin_app(
         routes.append(Route("/logout", login.log_out, methods=["POST"]))
         if isinstance(system, Observed) and tokens.of_cluster(system):
             tokens.invite(system, "<its address>/", log.warning, sys.stderr)  # only a request reveals the address
-    guard = Middleware(Guard, login=login, actions=actions)
+    # The page for a wrong address names the system and the node, so its handler lies behind the guard.
+    handlers = dict.fromkeys((404, 405), partial(explain_wrong_address, admin))
+    middleware = [Middleware(Guard, login=login, actions=actions), Middleware(ExceptionMiddleware, handlers=handlers)]
     guarded = _RelativeRouter([*api_routes(admin), *dashboard_routes(admin)], redirect_slashes=False)
-    routes.append(Mount("", guarded, middleware=[guard]))
-    wrong_address = partial(explain_wrong_address, admin)
-    handlers: dict[object, ExceptionHandler] = {CastyError: _explain, 404: wrong_address, 405: wrong_address}
-    app = Starlette(routes=routes, middleware=[Middleware(AddHeaders)], exception_handlers=handlers)
+    routes.append(Mount("", guarded, middleware=middleware))
+    app = Starlette(routes=routes, middleware=[Middleware(AddHeaders)], exception_handlers={CastyError: _explain})
     app.state.tokens = tokens  # ``node --http`` prints the link at its start
     return app
 

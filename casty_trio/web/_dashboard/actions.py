@@ -171,11 +171,11 @@ def _on_message(method: Callable[[Inspector, int], Awaitable[None]], notice: str
     return Action(lambda visit: method(visit.inspector, visit.number("number")), ("number",), notice, lambda _: "messages")
 
 
-def _on_member(method: Callable[[Inspector, str], Awaitable[None]], notice: str) -> Action:
+def _on_member(method: Callable[..., Awaitable[None]], notice: str) -> Action:
     def run(visit: Visit) -> Awaitable[None]:
-        return method(visit.inspector, visit.text("node"))
+        return method(visit.inspector, visit.text("node"), uid=visit.number("uid") if "uid" in visit.query else 0)
 
-    return Action(run, ("node",), notice, lambda _: "./", needs_store=False)
+    return Action(run, ("node", "uid"), notice, lambda _: "./", needs_store=False)
 
 
 def _on_workflow(run: Callable[[Visit], Awaitable[str]], *options: str) -> Action:

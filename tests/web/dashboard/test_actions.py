@@ -150,6 +150,27 @@ async def test_last_member_is_not_removed_also_while_the_store_is_away(action: s
         assert "no other member could take over" in words(await http.post(address, data=fields), 400)
 
 
+@pytest.mark.parametrize("action", ["drain", "down"])
+def test_question_that_is_older_than_a_restart_spares_the_new_process(action: str) -> None:
+    async def scenario(sim: Simulation) -> None:
+        async with cluster(sim, "n1", "n2") as nodes:
+            await nodes.form("n1", "n2")
+            async with browser(nodes.systems["n2"], actions=True) as http:
+                address, fields = await form_of(http, "", action)
+                sim.host("n1").terminate()
+                await nodes.wait_ended("n1")
+                nodes.start("n1")
+                await nodes.wait_formed("n1", "n2")
+                assert "n1 has joined again" in words(await http.post(address, data=fields), 400)
+                assert nodes.agreed("n1", "n2")
+
+                address, fields = await form_of(http, "", action)
+                await http.post(address, data=fields)
+                await nodes.wait_formed("n2")
+
+    run(scenario)
+
+
 def test_member_that_is_down_does_not_count_as_another_member() -> None:
     async def scenario(sim: Simulation) -> None:
         async with cluster(sim, "n1", "n2") as nodes:

@@ -5,9 +5,10 @@ from http import HTTPStatus
 from typing import Any
 
 import anyio
+import httpx
 import pytest
 
-from casty_trio import Actor, Behaviors, kept
+from casty_trio import Actor, Behaviors, kept, web
 from casty_trio.testing import Simulation
 from tests.cluster.membership.simulated_clusters import cluster, run
 from tests.web.dashboard.program import Note
@@ -246,3 +247,21 @@ async def test_commit_that_waits_is_a_warning_before_it_is_severe(monkeypatch: p
             await anyio.sleep(pause)
             assert re.search(expected, words(await http.get("")))
         monkeypatch.undo()
+
+
+async def test_store_that_hangs_becomes_severe_although_no_entity_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with dashboard() as (system, http):
+        system.serve(Scan)
+        await system.settle()
+        monkeypatch.setattr(system.store.runs, "exchange", slowly)
+        for pause, expected in ((3, "Running, with.*Slow MemoryStore"), (5, "attention.*Stalled MemoryStore")):
+            await anyio.sleep(pause)
+            assert re.search(expected, words(await http.get("")))
+        monkeypatch.undo()
+
+
+async def test_wrong_address_that_bypasses_the_login_names_neither_system_nor_node() -> None:
+    async with dashboard() as (system, _):
+        transport = httpx.ASGITransport(web.admin_app(system, token="t" * 32))
+        async with httpx.AsyncClient(transport=transport, headers={"Accept": "text/html"}) as http:
+            assert (await http.get("http://dashboard/two%0Alines")).text == "Not Found"
