@@ -106,6 +106,22 @@ async def test_value_that_is_too_large_for_an_index_of_postgres_is_a_refusal() -
     await store.close()
 
 
+async def test_value_that_is_too_large_for_the_notification_of_a_trigger_is_a_refusal() -> None:
+    """The same source file of PostgreSQL reports a full queue of notifications."""
+    database = new_database()
+    store = PostgresStore(database)
+    await store.open()
+    await store.claim([CLAIM])
+    query(
+        database,
+        "CREATE FUNCTION announce() RETURNS trigger LANGUAGE plpgsql AS "
+        "$$ BEGIN PERFORM pg_notify('changes', row_to_json(NEW)::text); RETURN NEW; END $$; "
+        "CREATE TRIGGER announce AFTER UPDATE ON casty_entity FOR EACH ROW EXECUTE FUNCTION announce()",
+    )
+    assert await is_refused(store, bytes(10_000))
+    await store.close()
+
+
 async def test_lost_connection_to_postgres_is_no_refusal() -> None:
     database = new_database()
     store = PostgresStore(database)
@@ -149,6 +165,21 @@ async def test_schema_that_sqlite_cannot_read_is_no_refusal(tmp_path: Path) -> N
         )
     assert not await is_refused(store)
     await store.close()
+
+
+async def test_damaged_table_of_sequences_in_sqlite_is_no_refusal(tmp_path: Path) -> None:
+    store = SqliteStore(tmp_path / "state.db")
+    await store.open()
+    await store.claim([CLAIM])
+    with closing(sqlite3.connect(tmp_path / "state.db")) as application:
+        application.executescript(
+            "CREATE TABLE orders (id); PRAGMA writable_schema = ON; "
+            "UPDATE sqlite_master SET sql = 'CREATE TABLE sqlite_sequence(name)' WHERE name = 'sqlite_sequence'"
+        )
+    with pytest.raises(sqlite3.DatabaseError) as caught:
+        await store.commit([StateCommit(CLAIM, 0, 1, events=(b"1",), tags=((),))])
+    await store.close()
+    assert (caught.value.sqlite_errorname, store.is_refusal(caught.value)) == ("SQLITE_CORRUPT_SEQUENCE", False)
 
 
 @pytest.mark.parametrize("kind", ["sqlite", "postgres"])
