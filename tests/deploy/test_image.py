@@ -9,6 +9,7 @@ import tomllib
 from pathlib import Path
 from random import Random
 
+import pytest
 from packaging.requirements import Requirement
 
 from tests.cluster.membership.chaos.processes import reserve_ports
@@ -67,7 +68,9 @@ def test_image_gets_the_time_zones_that_debian_leaves_out() -> None:
     assert tzdata.marker is None
 
 
-def test_extras_exclude_the_httpx_without_an_async_client() -> None:
+@pytest.mark.parametrize("version", ["0.27.2", "1.0.dev6"])
+def test_extras_exclude_an_httpx_that_fails(version: str) -> None:
+    """With truststore, 0.27 takes a standard `SSLContext` for a path. Version 1 has no `AsyncClient`."""
     extras = PROJECT["project"]["optional-dependencies"].values()
     requirements = [each for extra in extras for each in map(Requirement, extra) if each.name == "httpx"]
-    assert {each.specifier.contains("1.0.dev6", prereleases=True) for each in requirements} == {False}
+    assert {each.specifier.contains(version, prereleases=True) for each in requirements} == {False}
