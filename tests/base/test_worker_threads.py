@@ -8,10 +8,12 @@ import gc
 import sys
 import threading
 import weakref
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from contextvars import ContextVar
 from pathlib import Path
 from types import FrameType
+from typing import Any
 
 import anyio
 import pytest
@@ -91,6 +93,34 @@ async def test_thread_keeps_nothing_of_an_ended_job(fails: bool) -> None:
         while not is_freed.is_set():  # nothing reports that a thread has become idle
             await anyio.lowlevel.checkpoint()
             gc.collect()
+
+
+@only_on_asyncio
+@pytest.mark.parametrize("to_thread", [anyio.to_thread.run_sync, asyncio.to_thread])
+async def test_thread_that_has_delivered_none_is_not_found(
+    to_thread: Callable[..., Awaitable[None]], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A step that fails right after the call would get a warning about its thread."""
+    loop, may_go_on = asyncio.get_running_loop(), threading.Event()
+    deliver = loop.call_soon_threadsafe
+
+    def deliver_and_stop(*args: Any) -> None:
+        deliver(*args)
+        may_go_on.wait(30)
+
+    monkeypatch.setattr(loop, "call_soon_threadsafe", deliver_and_stop)
+    owner.set(may_go_on)
+    is_awaited = threading.Event()
+    loop.call_soon(is_awaited.set)
+
+    def work() -> None:
+        is_awaited.wait(30)  # otherwise, the loop may take the result itself
+
+    try:
+        await to_thread(work)
+        assert not has_worker_thread(owner, may_go_on)
+    finally:
+        may_go_on.set()
 
 
 async def test_search_does_not_touch_a_proxy_among_the_arguments_of_a_thread(anyio_backend_name: str) -> None:

@@ -2,6 +2,7 @@
 
 import pytest
 
+from casty_trio._base.event_loop.worker_threads import monitor_worker_threads
 from casty_trio.errors import UsageError
 from casty_trio.testing import TestSystem
 from tests.helpers.event_loops import only_on_asyncio
@@ -21,6 +22,15 @@ async def test_library_that_lacks_a_function_is_refused(entity_system: TestSyste
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("anyio.current_effective_deadline", None)
         with pytest.raises(UsageError, match="workflows cannot run in this process"):
+            entity_system.serve(Job, Plan())
+
+
+async def test_process_without_a_free_id_of_sys_monitoring_is_refused(entity_system: TestSystem) -> None:
+    """F19: its retries could not wait for the threads of a step."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("casty_trio._workflows.service.monitor_worker_threads", monitor_worker_threads.__wrapped__)
+        patch.setattr("sys.monitoring.get_tool", lambda _: "profiler")
+        with pytest.raises(UsageError, match=r"sys\.monitoring.*profiler"):
             entity_system.serve(Job, Plan())
 
 

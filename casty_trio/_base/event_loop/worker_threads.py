@@ -22,6 +22,8 @@ from pkgutil import resolve_name
 from types import BuiltinMethodType, CodeType, FunctionType
 from typing import Any, Final, cast
 
+from casty_trio.errors import UsageError
+
 JOB_FUNCTIONS: Final = {
     "trio._core._thread_cache:WorkerThread": ("_handle_job",),
     "anyio._backends._asyncio:WorkerThread": ("_run_job", "run"),
@@ -29,20 +31,21 @@ JOB_FUNCTIONS: Final = {
 }
 """The method in which each thread pool runs a job. The first one that exists counts, because releases differ."""
 
-OUTCOMES: Final = ("result", "exception", "exc")
-"""The local variables of these methods that get a value when the job's function has ended."""
-
 TOOL_IDS: Final = (4, 3, 5, 2, 1, 0)
 """The ids of `sys.monitoring`. Those that Python does not reserve for a kind of tool come first."""
 
-_variables: Final[dict[int | None, dict[str, object]]] = {}  # by the ids of the threads that have a job
+_variables: Final[dict[int | None, dict[str, Any]]] = {}  # by the ids of the threads that have a job
 
 
 @cache
 def monitor_worker_threads() -> None:
     """Let worker threads register their jobs from now on, once per process. `has_worker_thread` finds only such jobs."""
     monitoring, events = sys.monitoring, sys.monitoring.events
-    tool = min(TOOL_IDS, key=lambda each: monitoring.get_tool(each) is not None)
+    tool = next((each for each in TOOL_IDS if monitoring.get_tool(each) is None), None)
+    if tool is None:
+        users = ", ".join(str(monitoring.get_tool(each)) for each in TOOL_IDS)
+        raise UsageError(f"jobs and workflows need a free tool id of sys.monitoring: turn off one of {users}")
+
     monitoring.use_tool_id(tool, "casty_trio")
     monitoring.register_callback(tool, events.LINE, _register)
     monitoring.register_callback(tool, events.PY_RETURN, _unregister)
@@ -86,8 +89,15 @@ def _held_by_threads() -> Iterator[object]:
     for thread in threading.enumerate():
         yield _next_job_of(thread)  # first, because a job moves from there to a local variable
         variables = _variables.get(thread.ident, {})
-        if all(variables.get(name) is None for name in OUTCOMES):
+        if not _has_ended(variables):
             yield from variables.values()
+
+
+def _has_ended(variables: dict[str, Any]) -> bool:
+    """Whether the function of a job has ended. Its caller may have the result while the thread still delivers it."""
+    if future := variables.get("future"):  # anyio, whose `result` starts as None
+        return future.done() and not future.cancelled()
+    return "result" in variables or "exc" in variables
 
 
 def _next_job_of(thread: threading.Thread) -> object:
