@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from contextvars import ContextVar
 from pathlib import Path
+from queue import Queue
 from types import FrameType
 from typing import Any
 
@@ -165,6 +166,22 @@ async def test_thread_of_trio_is_found_from_the_call_until_its_function_ends(
             await anyio.wait_all_tasks_blocked()
             assert has_stopped.wait(30)
             assert has_worker_thread(owner, stop) == is_found
+        finally:
+            may_go_on.set()
+
+
+@only_on_asyncio
+async def test_thread_of_anyio_is_found_before_it_wakes_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    """F19: like Trio, anyio calls the function also if its task is cancelled meanwhile."""
+    may_go_on = threading.Event()
+    monkeypatch.setattr(Queue, "task_done", lambda _: may_go_on.wait(30))
+    await anyio.to_thread.run_sync(int)  # its thread now counts as idle, but takes no job
+    owner.set(may_go_on)
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(anyio.to_thread.run_sync, int)
+        try:
+            await anyio.wait_all_tasks_blocked()
+            assert has_worker_thread(owner, may_go_on)
         finally:
             may_go_on.set()
 

@@ -19,6 +19,7 @@ from contextlib import suppress
 from contextvars import Context, ContextVar
 from functools import cache, partial
 from pkgutil import resolve_name
+from queue import Queue
 from types import BuiltinMethodType, CodeType, FunctionType
 from typing import Any, Final, cast
 
@@ -101,7 +102,10 @@ def _has_ended(variables: dict[str, Any]) -> bool:
 
 
 def _next_job_of(thread: threading.Thread) -> object:
-    """The job that Trio has handed to a thread that has not woken up yet, or None. No cancellation takes it back."""
+    """The job that Trio or anyio has handed to a thread that has not woken up yet. No cancellation takes it back."""
+    queue: object = getattr(thread, "queue", None) if type(thread).__module__.startswith("anyio.") else None
+    if isinstance(queue, Queue):
+        return tuple(queue.queue.copy())  # the copy is atomic
     worker: object = getattr(getattr(thread, "_target", None), "__self__", None)
     return getattr(worker, "_job", None) if type(worker).__module__.startswith("trio.") else None
 
