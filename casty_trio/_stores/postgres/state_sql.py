@@ -21,6 +21,7 @@ from casty_trio._stores.sql_store import (
     REMOVED_REVISION,
     REPLIES_OF_OPEN_RUNS,
     is_held,
+    literal,
 )
 from casty_trio._stores.state_store import MAX_KEY_BYTES
 from casty_trio._workflows.store.postgres.runs import RUN_FUNCTIONS, RUN_TABLES
@@ -343,7 +344,7 @@ NOW: Final = "extract(epoch FROM now())::float8"
 DELAY: Final = "extract(epoch FROM due - now())::float8"
 
 # No join with `casty_message`: if the server plans a join while the table is empty, each later commit may read all its rows.
-CHANGE_MESSAGES: Final = f"""
+CHANGE_MESSAGES: Final = literal(f"""
 , own AS MATERIALIZED ( -- the handled and failed messages, if they belong to the committing actor
     SELECT w.* FROM unnest(?::int[], ?::bigint[], ?::bool[], ?::float8[], ?::text[])
         AS w(n, position, has_failed, retry_in, error)
@@ -370,7 +371,7 @@ CHANGE_MESSAGES: Final = f"""
         AS w(m, n, kind, id, message, name, channel, due, delay)
     JOIN accepted USING (n) ORDER BY w.m
 )
-"""
+""")
 """Deletes handled messages and cancelled timers, counts failures, and adds new messages."""
 
 ADD_COMMANDS: Final = f"""
