@@ -114,6 +114,18 @@ async def test_cancelled_calls_neither_send_nor_lose_bytes() -> None:
         assert (await stream.receive(), peer.recv(100)) == (b"b", b"sent")
 
 
+async def test_steady_input_does_not_put_off_a_cancellation() -> None:
+    """On uvloop, new bytes wake the reader before anyio finds it waiting."""
+    async with dialled() as (stream, peer):
+        peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, True)
+        with anyio.CancelScope() as scope:
+            scope.cancel()
+            for _ in range(10):
+                peer.send(b"x")
+                await stream.receive()
+        assert scope.cancelled_caught
+
+
 @asynccontextmanager
 async def waiting_calls(stream: ByteStream, *errors: type[Exception]) -> AsyncIterator[None]:
     """During the block, a receive and a send wait. Both have to end with one of the errors."""

@@ -216,6 +216,7 @@ class AsyncioStream(ByteStream, asyncio.Protocol):
 
     async def receive(self, max_bytes: int = 65536) -> bytes:
         with self._reading:
+            await anyio.lowlevel.checkpoint_if_cancelled()  # on uvloop, steady input would end each wait before anyio can
             if self._unread or self._has_ended:
                 await anyio.lowlevel.checkpoint()
             else:
