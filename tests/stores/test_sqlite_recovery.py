@@ -72,7 +72,7 @@ def ordinary_user() -> Generator[None]:
 
 def test_backup_is_restored_after_a_crash_as_the_guide_describes() -> None:
     guide = (ROOT / "docs/how-to/manage-a-store.md").read_text(encoding="utf-8")
-    assert f"`python -m casty_trio {' '.join(RESTORE)}`" in guide
+    assert f"`casty-trio {' '.join(RESTORE)}`" in guide
     crashed = subprocess.run([sys.executable, "-c", CRASH, Path("bank.db").resolve()], cwd=ROOT, check=False, timeout=60)
     assert crashed.returncode == -signal.SIGKILL
     assert Path("bank.db-wal").stat().st_size > 0
