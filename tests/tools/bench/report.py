@@ -65,12 +65,18 @@ def table(title: str, rows: Sequence[Row], results: Results) -> str:
 
 
 def summary(rows: Sequence[Row], results: Results) -> str:
-    """A table of rates, with ours beside that of the fastest other framework, and their ratio."""
-    lines = [["Per second", OURS, "Best peer", "Its name", f"{RATIO} (range)"], ["---", "---:", "---:", "---", "---:"]]
+    """A table of rates, with ours beside that of the fastest other framework, and the range of their ratio.
+
+    The median of the ratios is left out. It differs from the ratio of the medians beside it, which looks like a mistake.
+    """
+    lines = [
+        ["Per second", OURS, "Best peer", "Its name", f"{RATIO}, worst to best run"],
+        ["---", "---:", "---:", "---", "---:"],
+    ]
     for row in rows:
         best = results.best_peer(row) or DASH
         texts = cells(row, results, ranges=False)
-        lines.append([row.title, texts.get(OURS, DASH), texts.get(best, DASH), best, ratio_cell(row, results, "{} ({})")])
+        lines.append([row.title, texts.get(OURS, DASH), texts.get(best, DASH), best, ratio_cell(row, results, "{1}")])
     return markdown(lines)
 
 

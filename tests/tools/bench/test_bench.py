@@ -101,9 +101,9 @@ def test_table_of_loads_has_neither_a_best_figure_nor_a_ratio() -> None:
 @pytest.mark.parametrize(
     ("rates", "expected"),
     [
-        ({OURS: [40], "a": [20], "b": [30]}, f"**40** | 30 | b | 1.33 (1.33{DASH}1.33)"),
-        ({OURS: [10], "a": [2000], "b": [20]}, f"10 | **2\N{NO-BREAK SPACE}000** | a | 0.0050 (0.0050{DASH}0.0050)"),
-        ({OURS: [10, 40, 90], "a": [20, 10, 30], "b": [99, 10, 10]}, f"**40** | 20 | a | 3.00 (0.50{DASH}4.00)"),
+        ({OURS: [40], "a": [20], "b": [30]}, f"**40** | 30 | b | 1.33{DASH}1.33"),
+        ({OURS: [10], "a": [2000], "b": [20]}, f"10 | **2\N{NO-BREAK SPACE}000** | a | 0.0050{DASH}0.0050"),
+        ({OURS: [10, 40, 90], "a": [20, 10, 30], "b": [99, 10, 10]}, f"**40** | 20 | a | 0.50{DASH}4.00"),
         ({}, f"{DASH} | {DASH} | {DASH} | {DASH}"),
     ],
     ids=["ahead", "behind", "paired by round", "not measured"],
