@@ -1,4 +1,4 @@
-"""The pool and the job queue of `docs/how-to/reentrant-methods-and-streams.md` lose nothing when callers are cancelled.
+"""The pool of `docs/how-to/reentrant-methods-and-streams.md` and a job queue lose nothing when callers are cancelled.
 
 The loan of a connection also commits or rolls back its transaction, as the page says.
 """
@@ -44,19 +44,40 @@ class Token:
         pass
 
 
-def block_of_class(name: str) -> Block:
-    [block] = [each for each in blocks(PAGE) if each.code.startswith(f"class {name}(")]
+class JobQueue(Actor):
+    def __init__(self) -> None:
+        self._jobs: deque[str] = deque()
+        self._available = anyio.Semaphore(0)
+
+    async def put(self, job: str) -> None:
+        self._jobs.append(job)
+        self._available.release()
+
+    @reentrant
+    async def jobs(self) -> AsyncIterator[str]:
+        while True:
+            await self._available.acquire()
+            job = self._jobs.popleft()
+            try:
+                yield job
+            except BaseException:
+                await self.put(job)  # has no checkpoint, so it works in a cancelled task
+                raise
+
+
+def block_of_pool() -> Block:
+    [block] = [each for each in blocks(PAGE) if each.code.startswith("class Connections(")]
     return block
 
 
-def class_of_page(name: str, connection_class: type = Token) -> Any:
-    block = block_of_class(name)
+def pool_class(connection_class: type = Token) -> Any:
+    block = block_of_pool()
     module = block.create_module("guide")
     vars(module).update(
-        Actor=Actor, AsyncIterator=AsyncIterator, Connection=connection_class, anyio=anyio, deque=deque, reentrant=reentrant
+        Actor=Actor, AsyncIterator=AsyncIterator, Connection=connection_class, anyio=anyio, reentrant=reentrant
     )
     replace(block, code=block.code.partition("\n\n\n")[0]).run_in(module)  # without the code of its caller
-    return getattr(module, name)
+    return module.Connections
 
 
 async def cancel_at_each_point(use: Callable[[], Coroutine[Any, Any, None]]) -> None:
@@ -111,8 +132,8 @@ async def check_jobs(caller: Caller, queue: Any) -> None:
 
 
 each_recipe = pytest.mark.parametrize(
-    ("name", "args", "check"),
-    [("Connections", [Token("a"), Token("b")], check_connections), ("JobQueue", [], check_jobs)],
+    ("cls", "args", "check"),
+    [(pool_class(), [Token("a"), Token("b")], check_connections), (JobQueue, [], check_jobs)],
     ids=["pool", "queue"],
 )
 
@@ -121,22 +142,21 @@ each_recipe = pytest.mark.parametrize(
 @each_recipe
 @pytest.mark.anyio
 async def test_cancelled_local_callers_lose_nothing(
-    name: str, args: list[object], check: Check, autojump_clock: MockClock, caplog: pytest.LogCaptureFixture
+    cls: Any, args: list[object], check: Check, autojump_clock: MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
     """L27."""
     async with ActorSystem() as system:
-        await check(system, await system.start(class_of_page(name), *args))
+        await check(system, await system.start(cls, *args))
     assert caplog.messages == []
 
 
 @each_recipe
 def test_cancelled_callers_in_a_client_lose_nothing(
-    name: str, args: list[object], check: Check, caplog: pytest.LogCaptureFixture
+    cls: Any, args: list[object], check: Check, caplog: pytest.LogCaptureFixture
 ) -> None:
     """L27."""
 
     async def scenario(sim: Simulation) -> None:
-        cls = class_of_page(name)
         async with node(sim, "a") as a, client_of(sim) as client:
             a.client_receptionist().register_service((await a.start(cls, *args, name="lender")).ref)
             await check(client, client.proxy(cls, client.service_ref("/lender")))
@@ -161,14 +181,14 @@ def committed_items(folder: Path) -> list[str]:
 
 
 async def start_pool(system: ActorSystem, database: sqlite3.Connection) -> Any:
-    return await system.start(class_of_page("Connections", sqlite3.Connection), database)
+    return await system.start(pool_class(sqlite3.Connection), database)
 
 
 async def borrow(
     system: ActorSystem, pool: Any, use: Callable[[sqlite3.Connection], Awaitable[None]], end: str = ""
 ) -> None:
     """Run the borrower of the page. ``end`` is a further statement at the end of its loop's body."""
-    block = block_of_class("Connections")
+    block = block_of_pool()
     borrower = block.code.partition("\n\n\n")[2] + indent(end, " " * 8)
     module = block.create_module("guide")
     replace(block, code="async def borrow(system, pool, use):\n" + indent(borrower, "    ")).run_in(module)

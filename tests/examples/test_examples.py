@@ -28,9 +28,9 @@ from tests.helpers.run_program import run_program
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 NURSERIES = EXAMPLES / "nurseries"
-ONLY_TRIO = {EXAMPLES / "shipping_under_faults.py", *NURSERIES.glob("*.py")}
+ONLY_TRIO = {EXAMPLES / "shipping_under_faults.py", *NURSERIES.glob("*.py"), *(EXAMPLES / "devices").glob("*.py")}
 ONLY_ASYNCIO = {EXAMPLES / "guides" / "database_pool.py", *(EXAMPLES / "agent_libraries").glob("*.py")}
-ENDLESS = {EXAMPLES / name for name in ("chat", "dashboard", "imports", "room")}  # they have tests of their own
+ENDLESS = {EXAMPLES / name for name in ("chat", "dashboard", "devices", "imports", "room")}  # they have tests of their own
 
 
 def programs() -> Iterator[Path]:

@@ -48,3 +48,16 @@ def run_program(program: Path, *arguments: str, timeout: float = TIMEOUT) -> str
         errors = BRIEF_BLOCK.sub("", errors)
     assert without_declined_workflows(errors) == "", f"{program.name} writes errors.\n{errors}"
     return output
+
+
+def run_tests_of_a_user(folder: Path) -> str:
+    """Run pytest in a folder, with pytest-trio and without our settings, and return its output."""
+    # With nox, the folder can be inside the repository. An empty file keeps pytest from reading our settings there.
+    (folder / "pytest.ini").touch()
+    # The other installed plugins are not needed, and importing them takes longer than the tests.
+    # The options of the outer run must not select among these tests.
+    env = {**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_ADDOPTS": ""}
+    command = [sys.executable, "-m", "pytest", "-q", "-p", "pytest_trio.plugin", "-p", "_casty_trio_pytest"]
+    result = subprocess.run(command, cwd=folder, env=env, capture_output=True, text=True, timeout=100, check=False)
+    assert result.returncode == 0, result.stdout
+    return result.stdout

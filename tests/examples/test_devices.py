@@ -1,7 +1,7 @@
-"""The files that the guides for sharding, clients and testing show: a gateway for TCP devices, and the tests of a user."""
+"""The gateway in `examples/devices/`."""
 
 import json
-import os
+import shutil
 import subprocess
 import sys
 from collections.abc import AsyncIterator
@@ -11,34 +11,42 @@ from pathlib import Path
 
 import pytest
 import trio
+from trio.testing import memory_stream_one_way_pair
 
-from tests.docs.blocks import blocks
+from examples.devices.gateway import Device, spawn_devices
+from tests.helpers.run_program import run_tests_of_a_user
 
-GUIDES = Path(__file__).parents[2] / "docs/how-to"
+EXAMPLE = Path(__file__).parents[2] / "examples/devices"
 
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
-    """A folder with each block that has a file name as its title. Blocks with the same title continue one file."""
-    for name in ("shard-behaviours.md", "connect-a-client.md", "test-actors.md"):
-        lines = (GUIDES / name).read_text(encoding="utf-8").splitlines()
-        for block in blocks(GUIDES / name):
-            title = lines[block.line - 1].partition("title=")[2].strip('"')
-            if title:
-                with (tmp_path / title).open("a", encoding="utf-8") as file:
-                    file.write(f"{block.code}\n\n")
+    shutil.copytree(EXAMPLE, tmp_path / "examples/devices")
     return tmp_path
 
 
-def test_the_tests_of_the_guide_pass(folder: Path) -> None:
-    # With nox, the folder can be inside the repository. An empty file keeps pytest from reading our settings there.
-    (folder / "pytest.ini").touch()
-    # The other installed plugins are not needed, and importing them takes longer than the tests.
-    # The options of the outer run must not select among these tests.
-    env = {**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_ADDOPTS": ""}
-    command = [sys.executable, "-m", "pytest", "-q", "-p", "pytest_trio.plugin", "-p", "_casty_trio_pytest"]
-    result = subprocess.run(command, cwd=folder, env=env, capture_output=True, text=True, timeout=100, check=False)
-    assert "9 passed" in result.stdout, result.stdout
+def test_the_tests_of_the_example_pass(folder: Path) -> None:
+    assert "5 passed" in run_tests_of_a_user(folder)
+
+
+@pytest.mark.parametrize("fault", ["closed", "silent", "endless line"])
+async def test_device_replaces_a_faulty_connection(fault, entity_system, autojump_clock):
+    (faulty, first), (sound, second) = memory_stream_one_way_pair(), memory_stream_one_way_pair()
+    connections = [first, second]
+    await sound.send_all(b"7\n")
+    if fault == "closed":
+        await faulty.aclose()
+    elif fault == "endless line":
+        await faulty.send_all(b"1" * 2000)
+
+    async def connect(address):
+        return connections.pop(0)
+
+    spawn_devices(entity_system, {"boiler": "10.0.0.5:4000"}, connect)
+    device = entity_system.proxy(Device, "boiler")
+    assert await device.latest() is None
+    await trio.sleep(40 if fault == "silent" else 10)
+    assert await device.latest() == 7
 
 
 @asynccontextmanager
@@ -82,11 +90,11 @@ async def test_client_reads_on_after_the_node_of_its_device_has_left(folder: Pat
             listeners = await nursery.start(partial(trio.serve_tcp, send_number_of_connection, 0, host="127.0.0.1"))
             addresses = {"boiler": f"127.0.0.1:{listeners[0].socket.getsockname()[1]}"}
             await trio.Path(folder / "devices.json").write_text(json.dumps(addresses))
-            async with running(folder, "node.py") as first:
+            async with running(folder, "-m", "examples.devices.node") as first:
                 await wait_for_output(first, b"ready")
-                async with running(folder, "client.py", "boiler") as client:
+                async with running(folder, "-m", "examples.devices.client", "boiler") as client:
                     await wait_for_output(client, b"1.5\n")
-                    async with running(folder, "node.py") as second:
+                    async with running(folder, "-m", "examples.devices.node") as second:
                         await wait_for_output(second, b"ready")
                         first.terminate()
                         await wait_for_output(client, b"2.5\n")
