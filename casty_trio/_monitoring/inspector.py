@@ -29,10 +29,10 @@ from casty_trio._monitoring.inspector_results import (
 )
 from casty_trio._monitoring.requests import MAX_ROWS, Request
 from casty_trio._stores.state_store import MAX_KEY_BYTES, is_storable
+from casty_trio._stores.workflow_commands import Order
 from casty_trio._workflows.handles.bulk_actions import ALLOWED_STATUSES, BulkAction, WorkflowAction, refuse_empty_filters
 from casty_trio._workflows.monitoring.workflow_filters import WorkflowFilters, checked_string, query_of
 from casty_trio._workflows.queue_options import check_limit
-from casty_trio._workflows.records import Order
 from casty_trio.errors import AskError, SettingsError
 
 LAST_NUMBER = 2**63 - 1

@@ -15,7 +15,7 @@ from casty_trio._monitoring.actor_activity import AT_LIMIT, STUCK_AFTER, WAITING
 from casty_trio._monitoring.formatting import count, date, duration_text, number
 from casty_trio._monitoring.inspector_results import Activity, ClusterDetail, Top, WaitingCalls
 from casty_trio._monitoring.requests import MAX_ROWS
-from casty_trio._workflows.records import FAILING_AFTER
+from casty_trio._stores.workflow_commands import FAILING_AFTER
 
 STALLED_AFTER: Final = 1.0
 """Seconds after which a commit or a load that still waits for the store is reported as a problem."""

@@ -12,11 +12,10 @@ from typing import Annotated, Final, Literal
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
+from casty_trio._stores.workflow_commands import Order, RunQuery
 from casty_trio._wire.serialization.types.type_names import message
 from casty_trio._wire.transport.messages import ShardQuery
 from casty_trio._workflows.handles.bulk_actions import BulkAction, WorkflowAction
-from casty_trio._workflows.records import Order
-from casty_trio._workflows.store.records import RunQuery
 from casty_trio.errors import ReplyDecodeError
 
 PATH: Final = "/$inspection"

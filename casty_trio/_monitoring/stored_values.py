@@ -16,12 +16,12 @@ from casty_trio._durable.entities.messages import EntityCall
 from casty_trio._monitoring.inspector_results import MessageDetail, Value
 from casty_trio._stores.records import StoredMessage
 from casty_trio._stores.state_store import MAX_ATTEMPTS
+from casty_trio._stores.workflow_commands import COMMAND
 from casty_trio._wire.serialization.protocol_messages import MALFORMED
 from casty_trio._wire.serialization.stored import state_codec
 from casty_trio._wire.serialization.stored.shown_values import decode_untyped, masked_json
 from casty_trio._wire.serialization.stored.versions import CONTAINERS
 from casty_trio._wire.serialization.types.type_names import wire_name
-from casty_trio._workflows.store.outbox import COMMAND
 from casty_trio.errors import DecodeError
 
 CALL: Final = wire_name(EntityCall)

@@ -5,9 +5,8 @@ from __future__ import annotations
 from os import PathLike
 
 from casty_trio._base.connection_strings import is_dsn
+from casty_trio._base.public_modules import load_all_stages
 from casty_trio._base.validation import refuse
-from casty_trio._stores.postgres.store import PostgresStore
-from casty_trio._stores.sqlite.store import SqliteStore
 from casty_trio._stores.state_store import StateStore
 
 
@@ -26,6 +25,11 @@ def parse_store(value: StateStore | str | PathLike[str]) -> StateStore:
         >>> parse_store("shop.db")
         SqliteStore('shop.db')
     """
+    # A store has the tables of workflows. Programs without a store import this module, too, and must not load them.
+    load_all_stages()
+    from casty_trio._stores.postgres.store import PostgresStore
+    from casty_trio._stores.sqlite.store import SqliteStore
+
     if isinstance(value, StateStore):
         return value
     if not isinstance(value, str | PathLike):

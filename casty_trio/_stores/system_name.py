@@ -10,7 +10,6 @@ import anyio
 from casty_trio._base.errors import WrongStoreError
 from casty_trio._base.refs.address import check_name
 from casty_trio._cluster.membership.member_table import MemberChange, MemberTable
-from casty_trio._stores.sqlite.store import SqliteStore
 from casty_trio._stores.state_store import StateStore
 from casty_trio.errors import SettingsError
 
@@ -22,7 +21,7 @@ POLL_INTERVAL: Final = 0.25
 
 def wrong_store_error(store: StateStore, owner: str, system: str) -> WrongStoreError:
     """Return the error for ``system``, which has found that its store belongs to ``owner``."""
-    place = store.path if isinstance(store, SqliteStore) else "STORE"  # a connection string may contain a password
+    place = getattr(store, "path", "STORE")  # only SQLite has one; a connection string may contain a password
     command = shlex.join(["python", "-m", "casty_trio", "state", "rename", place, owner, system])
     return WrongStoreError(
         f"{store!r} belongs to the system {owner!r}, not to {system!r}: correct the name or the store. If {system!r} is to "

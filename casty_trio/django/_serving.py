@@ -12,11 +12,12 @@ from typing import Any, Final, cast
 import anyio
 
 from casty_trio import ActorContext, Behaviors, ClusteredActorSystem, MailboxReceiveChannel
+from casty_trio._base.interfaces.workflow_handle import is_workflow
 from casty_trio._durable.engine.service import PersistenceService
 from casty_trio._wire.serialization.types.message_types import signature_of
 from casty_trio._workflows.jobs.job import Job
 from casty_trio._workflows.records import ENDED_STATUSES
-from casty_trio._workflows.workflow import is_workflow, options_of, workflow_class
+from casty_trio._workflows.workflow import options_of, workflow_class
 from casty_trio.django._backend import TaskBackend
 from casty_trio.django._framework import InvalidTask, apps, module_loading, task_base, tasks
 from casty_trio.django._results import PREFIX, parse_type_name

@@ -14,14 +14,16 @@ from anyio.abc import TaskGroup
 from msgspec.structs import replace
 
 from casty_trio._actors.asks.idempotency_keys import AskKey, KeyedMessage
-from casty_trio._base.interfaces.workflow_handle import UNDER_WAY, WorkflowInfo
+from casty_trio._base.interfaces.workflow_handle import UNDER_WAY, WorkflowInfo, is_workflow
 from casty_trio._base.refs.ref import ActorRef
 from casty_trio._base.validation import as_seconds, check_callable, check_seconds
 from casty_trio._durable.entities.entity_type import EntityType
 from casty_trio._durable.entities.gateway import EntityGateway
 from casty_trio._durable.entities.options import EntityBase, options_of as entity_options_of
+from casty_trio._durable.workflow_access import WorkflowAccess
+from casty_trio._stores.workflow_commands import RunCommand
 from casty_trio._wire.transport.messages import ShardQuery
-from casty_trio._workflows.handles.access import WorkflowAccess
+from casty_trio._workflows.calls import WorkflowCalls
 from casty_trio._workflows.handles.requests import (
     REQUEST_TIMEOUT,
     Apply,
@@ -29,12 +31,10 @@ from casty_trio._workflows.handles.requests import (
     AwaitEnd,
     ChangeQueue,
     Describe,
-    RunGateway,
     RunReply,
     RunRequest,
 )
-from casty_trio._workflows.store.records import RunCommand
-from casty_trio._workflows.workflow import Servable, is_workflow, options_of
+from casty_trio._workflows.workflow import Servable, options_of
 from casty_trio.errors import SystemClosedError, UsageError, WaitTimeoutError
 from casty_trio.testing._crashing_node import CrashingNode, CrashingStore, RunRecord
 from casty_trio.testing._system import EndCheck, TestSystem
@@ -55,11 +55,11 @@ class CrashingSystem(WorkflowAccess):
     def __init__(self, process: Process) -> None:
         self._process = process
         self._gateway = _Gateway(process)
-        self._run_gateway = _RunGateway(process)
+        self._calls = WorkflowCalls(self._gateway, _RunGateway(process))
 
     @property
-    def _runs(self) -> RunGateway:
-        return self._run_gateway
+    def _workflows(self) -> WorkflowCalls:
+        return self._calls
 
     @property
     def _entities(self) -> EntityGateway:

@@ -20,8 +20,8 @@ from casty_trio._stores.records import FailedMessage, StateClaim, StateCommit, S
 from casty_trio._stores.state_store import MAX_ATTEMPTS
 from casty_trio._stores.store_urls import parse_store
 from casty_trio._stores.system_records import PROJECTIONS, Progress, update_record
+from casty_trio._stores.workflow_commands import stored_command
 from casty_trio._wire.serialization.stored.state_codec import encode
-from casty_trio._workflows.store.outbox import stored_command
 from casty_trio.stores import StateStore
 from tests.durable.engine.notes import Do, ask, with_events
 from tests.helpers.event_loops import long_on_asyncio

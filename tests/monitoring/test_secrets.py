@@ -21,12 +21,12 @@ from casty_trio._cli.commands import main
 from casty_trio._durable.entities.messages import EntityCall, Returned
 from casty_trio._monitoring.actor_activity import message_text
 from casty_trio._monitoring.stored_values import plain_value
+from casty_trio._stores.workflow_commands import RunCommand
 from casty_trio._wire.serialization.codec import Codec
 from casty_trio._wire.serialization.error_replies import Raised
 from casty_trio._wire.serialization.json_values import from_json, to_json
 from casty_trio._wire.serialization.stored.state_codec import StateCodec, encode
 from casty_trio._wire.serialization.types.type_names import message
-from casty_trio._workflows.store.records import RunCommand
 from casty_trio.errors import ActorFailedError
 from casty_trio.testing import TestSystem
 from tests.helpers.event_loops import long_on_asyncio

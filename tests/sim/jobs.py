@@ -24,9 +24,9 @@ import msgspec
 import trio
 
 from casty_trio import ClusteredActorSystem, Every
+from casty_trio._stores.workflow_commands import RunCommand
 from casty_trio._workflows.handles.handle import RunHandle
 from casty_trio._workflows.records import RunStart, encode_record
-from casty_trio._workflows.store.records import RunCommand
 from casty_trio._workflows.worker.run.hosted_run import SHORT_WAIT
 from casty_trio.errors import AskError, UnknownScheduleError, UnknownWorkflowError, WorkflowEndedError
 from casty_trio.testing._simulation import NodeProgram

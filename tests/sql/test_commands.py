@@ -14,9 +14,8 @@ from trio.testing import MockClock
 from casty_trio import Entity, Workflow
 from casty_trio._monitoring.stored_values import message_detail
 from casty_trio._stores.records import StateClaim, StateCommit, StoredMessage
+from casty_trio._stores.workflow_commands import RunCommand, RunQuery, stored_command
 from casty_trio._workflows import outbox_delivery
-from casty_trio._workflows.store.outbox import stored_command
-from casty_trio._workflows.store.records import RunCommand, RunQuery
 from casty_trio.sql import Outbox
 from casty_trio.sql._outbox import take_rows
 from casty_trio.stores import StateStore

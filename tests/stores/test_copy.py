@@ -34,7 +34,8 @@ from casty_trio._stores.sql_store import MAX_ERASED, SqlStore
 from casty_trio._stores.state_index import StateQuery
 from casty_trio._stores.state_store import MAX_ATTEMPTS
 from casty_trio._stores.store_urls import parse_store
-from casty_trio._workflows.store.records import QueueChange, QueueLimits, RunCommand, RunRow, WorkerRow
+from casty_trio._stores.workflow_commands import RunCommand
+from casty_trio._workflows.store.records import QueueChange, QueueLimits, RunRow, WorkerRow
 from casty_trio.errors import SettingsError
 from casty_trio.sql import first_time_sync
 from casty_trio.stores import MemoryStore, StateStore

@@ -11,7 +11,7 @@ import anyio
 import pytest
 
 from casty_trio import ClusteredActorSystem
-from casty_trio._workflows.store.outbox import stored_command
+from casty_trio._stores.workflow_commands import stored_command
 from casty_trio.stores import MemoryStore
 from tests.workflows.office import Approval, Job, Office, Plan, result_of, wait_for_approval
 

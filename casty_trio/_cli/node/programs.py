@@ -19,6 +19,7 @@ from types import ModuleType
 from typing import Any, cast
 
 from casty_trio._actors.behaviors.behavior import Behaviors
+from casty_trio._base.interfaces.workflow_handle import JobBase, is_workflow
 from casty_trio._base.refs.call import is_actor_class
 from casty_trio._cli.imports import import_object
 from casty_trio._cli.node.process import node_log
@@ -26,7 +27,7 @@ from casty_trio._durable.entities.entity import Entity
 from casty_trio._durable.entities.options import options_of as entity_options_of
 from casty_trio._node.system import ClusteredActorSystem
 from casty_trio._wire.serialization.types.message_types import signature_of
-from casty_trio._workflows.workflow import JobBase, is_workflow, options_of, workflow_class
+from casty_trio._workflows.workflow import options_of, workflow_class
 from casty_trio.errors import SettingsError
 
 

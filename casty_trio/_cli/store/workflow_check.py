@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple, NoReturn
 import anyio
 
 from casty_trio._base.env import Env
+from casty_trio._base.interfaces.workflow_handle import is_workflow
 from casty_trio._cli.imports import import_object, with_traceback
 from casty_trio._cli.option_parser import Subcommands
 from casty_trio._cli.output import printable, terminal_width, wrapped_lines, write_json, write_lines
@@ -31,7 +32,7 @@ from casty_trio._workflows.deploy_check import Forecast, forecast_replay, pause_
 from casty_trio._workflows.monitoring.stored_workflows import StoredWorkflows, split_remedy
 from casty_trio._workflows.records import UNFINISHED, RunStart, decode_record
 from casty_trio._workflows.store.records import RunRow
-from casty_trio._workflows.workflow import is_workflow, workflow_class
+from casty_trio._workflows.workflow import workflow_class
 from casty_trio._workflows.workflow_type import WorkflowType, workflow_type_of
 from casty_trio.errors import DecodeError, SettingsError, UsageError
 

@@ -42,13 +42,14 @@ from casty_trio._monitoring.requests import Request
 from casty_trio._monitoring.store_view import StoreView
 from casty_trio._node.inspection.node_view import EntityPart, MemberPart, NodeView, RunningPart
 from casty_trio._stores.state_store import is_storable
+from casty_trio._stores.workflow_commands import RunQuery
 from casty_trio._workflows.commands import order_command, repeatable
 from casty_trio._workflows.handles.bulk_actions import BulkAction
 from casty_trio._workflows.handles.requests import Apply, ChangeQueue, Describe, FindRuns
 from casty_trio._workflows.monitoring.json_starts import EncodedStart
 from casty_trio._workflows.monitoring.stored_workflows import is_selected
 from casty_trio._workflows.records import UNFINISHED
-from casty_trio._workflows.store.records import QueueChange, RunQuery
+from casty_trio._workflows.store.records import QueueChange
 from casty_trio.errors import AskError, AskTimeoutError, RequestRefusedError, StoreUnavailableError
 
 if TYPE_CHECKING:

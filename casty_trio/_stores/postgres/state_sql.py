@@ -7,6 +7,7 @@ from typing import Final
 from casty_trio._stores.age import AGE_COUNTER
 from casty_trio._stores.layout import Migrations
 from casty_trio._stores.records import LAST_POSITION, MAX_DELAY
+from casty_trio._stores.run_tables import LAST_NUMBER, RUN_FUNCTIONS, RUN_TABLES
 from casty_trio._stores.sql_store import (
     COUNT_FAILURE,
     ERASED_NOW,
@@ -24,8 +25,6 @@ from casty_trio._stores.sql_store import (
     literal,
 )
 from casty_trio._stores.state_store import MAX_KEY_BYTES
-from casty_trio._workflows.store.postgres.runs import RUN_FUNCTIONS, RUN_TABLES
-from casty_trio._workflows.store.tables import LAST_NUMBER
 
 TABLES: Final = f"""
 CREATE TABLE IF NOT EXISTS casty_entity (

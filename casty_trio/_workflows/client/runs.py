@@ -7,8 +7,8 @@ for a result goes to the contact first, because nodes are notified of ends. All 
 from __future__ import annotations
 
 import math
-from collections.abc import AsyncGenerator
-from contextlib import asynccontextmanager, nullcontext, suppress
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager, suppress
 from typing import Final
 
 import anyio
@@ -27,6 +27,7 @@ from casty_trio._durable.entities.gateway import EntityGateway
 from casty_trio._stores.member_directory import StoreDirectory
 from casty_trio._wire.transport import messages
 from casty_trio._wire.transport.frames import FrameKind
+from casty_trio._workflows.calls import WorkflowCalls
 from casty_trio._workflows.handles.requests import REQUEST_TIMEOUT, AwaitEnd, RunReply, RunRequest
 from casty_trio._workflows.handles.stored_runs import UNSERVED, StoreCall, StoredRuns
 from casty_trio._workflows.hints import Hint
@@ -46,33 +47,33 @@ AVOID_TIME: Final = 60.0
 
 
 class ClientRuns:
-    """The `RunGateway` of a client. ``directory`` is its store, if it has one."""
+    """The `RunGateway` of a client.
 
-    def __init__(self, refs: ClientRefs, gateway: EntityGateway, directory: StoreDirectory | None) -> None:
+    Parameters:
+        directory: its store, if it has one.
+        is_closed: returns whether the client has left its block.
+    """
+
+    def __init__(
+        self, refs: ClientRefs, gateway: EntityGateway, directory: StoreDirectory | None, is_closed: Callable[[], bool]
+    ) -> None:
+        self.calls: WorkflowCalls = WorkflowCalls(gateway, self)
         self._runtime = refs.runtime
         self._contact = refs.router.contact
         self._ref = _RunsRef(refs)
-        self._directory = directory
         self._stored: StoredRuns | None = None
         self._waiting_for_contact: dict[anyio.CancelScope, None] = {}
-        self._is_closed = False
+        self._is_closed = is_closed
         if directory is not None:
             connection = _StoreConnection(self._runtime, self._contact, directory)
             self._stored = StoredRuns(gateway, connection, self._send_hint)
 
-    @asynccontextmanager
-    async def open(self) -> AsyncGenerator[None]:
-        """Use the store during the block."""
-        try:
-            async with nullcontext() if self._stored is None else self._stored.open():
-                yield
-        finally:
-            self._is_closed = True
-            self.on_connect()  # the waiting requests find that the client has ended
-            if self._directory is not None:
-                await self._directory.disconnect()
+    def use_store(self) -> AbstractAsyncContextManager[None]:
+        """Return the block in which a client with a store makes requests there."""
+        assert self._stored is not None
+        return self._stored.open()
 
-    def on_connect(self) -> None:
+    def wake_requests(self) -> None:
         """Continue the requests that wait for a contact."""
         for scope in self._waiting_for_contact:
             scope.cancel()
@@ -85,7 +86,7 @@ class ClientRuns:
         error_class: type[AskTimeoutError] = NotConnectedError
 
         while clock() < deadline:
-            if self._is_closed:
+            if self._is_closed():
                 raise ClosedDuringAskError(self._runtime.failure or "the client has left its block")
 
             # A wait for a result prefers the contact: nodes are notified of ends, whereas the client has to poll the store.

@@ -13,10 +13,10 @@ from typing import Final, NamedTuple
 from casty_trio._actors.asks.idempotency_keys import is_retried, is_same_request
 from casty_trio._actors.runtime import ActorRuntime
 from casty_trio._durable.entities.running_method import current_method
+from casty_trio._stores.workflow_commands import RunCommand
 from casty_trio._workflows.context import current_context
 from casty_trio._workflows.handles.requests import MAX_READ_STARTS, ReadStarts, RunGateway, StartValues
 from casty_trio._workflows.records import RunStart, decode_record
-from casty_trio._workflows.store.records import RunCommand
 from casty_trio._workflows.workflow_type import WorkflowType
 from casty_trio.errors import CastyError, KeyReusedError
 
@@ -80,7 +80,6 @@ def _is_caller_retried() -> bool:
     return current_method.get() is not None or current_context.get() is not None or is_retried.get()
 
 
-def carry_retries_into(context: Context) -> Context:
-    """Let the starts in ``context`` count as those of repeated code, if this thread runs such code. Returns it."""
+def carry_retries_into(context: Context) -> None:
+    """Let the starts in ``context`` count as those of repeated code, if this thread runs such code."""
     context.run(is_retried.set, _is_caller_retried())
-    return context

@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypeVar, Unpac
 from msgspec.structs import replace
 
 from casty_trio._actors.objects.reentrant import refuse_reentrant
-from casty_trio._base.interfaces.workflow_handle import JobArguments
+from casty_trio._base.interfaces.workflow_handle import JobArguments, JobBase
 from casty_trio._base.validation import refuse
 from casty_trio._wire.serialization.types.message_types import signature_of
 from casty_trio._workflows.awaited_calls import calls_of_run
 from casty_trio._workflows.jobs.signature import annotations_by_name, with_named_arguments
 from casty_trio._workflows.steps.decorator import StepCaller, StepDefinition, StepKeywords, StepOptions, step_caller, step_of
-from casty_trio._workflows.workflow import JobBase, Workflow, WorkflowKeywords
+from casty_trio._workflows.workflow import Workflow, WorkflowKeywords
 from casty_trio.errors import InvalidCallError, SettingsError, UsageError
 
 P = ParamSpec("P")

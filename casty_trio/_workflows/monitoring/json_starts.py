@@ -8,10 +8,10 @@ from msgspec.structs import replace
 from casty_trio._actors.asks.idempotency_keys import fingerprint
 from casty_trio._durable.entities.serving.json_calls import ArgumentsFromJson
 from casty_trio._monitoring.requests import EncodeStart
+from casty_trio._stores.workflow_commands import RunCommand
 from casty_trio._workflows.commands import start_command
 from casty_trio._workflows.records import RunStart
 from casty_trio._workflows.service import WorkflowService
-from casty_trio._workflows.store.records import RunCommand
 from casty_trio.errors import InvalidCallError
 
 

@@ -18,6 +18,7 @@ from casty_trio._monitoring.inspector_results import OperationDetail, Value, Wor
 from casty_trio._monitoring.requests import ControlPage, GetWorkflows
 from casty_trio._monitoring.stored_values import MAX_MESSAGE_LENGTH, MAX_STATE_LENGTH, bounded_value
 from casty_trio._stores.state_store import is_storable
+from casty_trio._stores.workflow_commands import RunQuery
 from casty_trio._wire.serialization.error_replies import Raised
 from casty_trio._wire.serialization.stored.secret_mask import SecretMask
 from casty_trio._wire.serialization.stored.state_codec import encode
@@ -41,7 +42,7 @@ from casty_trio._workflows.records import (
 )
 from casty_trio._workflows.replay.execution import REMEDY
 from casty_trio._workflows.store.contract import RunStore
-from casty_trio._workflows.store.records import RunLookup, RunQuery, RunRow, WorkerRow
+from casty_trio._workflows.store.records import RunLookup, RunRow, WorkerRow
 from casty_trio._workflows.worker.run.step_retries import STEP_REMEDY
 from casty_trio.errors import DecodeError
 

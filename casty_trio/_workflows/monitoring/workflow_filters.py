@@ -12,9 +12,8 @@ from msgspec.structs import replace
 from casty_trio._base.interfaces.workflow_handle import WorkflowStatus
 from casty_trio._base.validation import check_choice, refuse
 from casty_trio._stores.state_store import MAX_KEY_BYTES, is_storable
+from casty_trio._stores.workflow_commands import FAILING_AFTER, RunQuery
 from casty_trio._workflows.handles import search
-from casty_trio._workflows.records import FAILING_AFTER
-from casty_trio._workflows.store.records import RunQuery
 from casty_trio.errors import SettingsError, UsageError
 
 WorkflowProblem = Literal["failing", "hung", "flooded"]

@@ -13,11 +13,11 @@ from types import FunctionType, TracebackType
 from typing import Any, Final, cast
 
 from casty_trio._base.error_text import describe_error
+from casty_trio._base.interfaces.workflow_handle import is_workflow
 from casty_trio._base.validation import import_extra
 from casty_trio._durable.entities.application_errors import fields_of
 from casty_trio._workflows.loop.workflow_loop import LoopMistake
 from casty_trio._workflows.processes.stand_ins import WorkflowStandIn
-from casty_trio._workflows.workflow import is_workflow
 from casty_trio.errors import ApplicationError, NonRetryableError, RetryAfter
 
 LINKS: Final = ("__traceback__", "__cause__", "__context__", "__suppress_context__", "__notes__")

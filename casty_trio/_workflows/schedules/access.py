@@ -15,7 +15,6 @@ from casty_trio._durable.entities.gateway import EntityGateway
 from casty_trio._durable.entities.proxy import new_proxy
 from casty_trio._stores.state_store import is_storable
 from casty_trio._workflows.commands import start_command
-from casty_trio._workflows.handles.access import WorkflowAccess
 from casty_trio._workflows.records import RunStart
 from casty_trio._workflows.schedules.records import Definition, ScheduleState
 from casty_trio._workflows.schedules.schedule_entity import ScheduleEntity
@@ -184,14 +183,3 @@ class _FoundSchedules(AsyncIterator[ScheduleInfo]):
 def _check_name(name: object) -> None:
     if not (isinstance(name, str) and is_storable(name) and 0 < len(name.encode()) <= MAX_NAME_BYTES):
         refuse("the name of a schedule", name, f"a string of 1 to {MAX_NAME_BYTES} bytes without NUL characters")
-
-
-class ScheduleAccess(WorkflowAccess):
-    """The methods of `ClusteredActorSystem` and `ClusterClient` for entities, workflows and schedules."""
-
-    __slots__ = ()
-
-    @property
-    def schedules(self) -> Schedules:
-        """Sets, lists, pauses, triggers and deletes the schedules of the cluster."""
-        return Schedules(self._entities)

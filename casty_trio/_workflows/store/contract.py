@@ -24,17 +24,16 @@ from collections.abc import Mapping, Sequence
 from typing import ClassVar
 
 from casty_trio._base.interfaces.workflow_handle import WorkflowStatus
+from casty_trio._stores.workflow_commands import RunCommand, RunQuery
 from casty_trio._workflows.store.records import (
     CommandResult,
     ExchangeResult,
     QueueChange,
     QueueLimits,
     QueueRow,
-    RunCommand,
     RunCommit,
     RunEvent,
     RunLookup,
-    RunQuery,
     RunRow,
     Take,
     WorkerRow,

@@ -15,6 +15,7 @@ from msgspec.structs import astuple
 from casty_trio._base.interfaces.workflow_handle import WorkflowStatus
 from casty_trio._stores.records import StateClaim
 from casty_trio._stores.sql_store import SqlStore, channel_of, literal
+from casty_trio._stores.workflow_commands import RunQuery
 from casty_trio._workflows.store.contract import RunStore
 from casty_trio._workflows.store.records import (
     MAX_PAGE_BYTES,
@@ -25,7 +26,6 @@ from casty_trio._workflows.store.records import (
     RunCommit,
     RunEvent,
     RunLookup,
-    RunQuery,
     RunRow,
     Take,
     WorkerRow,

@@ -15,10 +15,11 @@ import trio
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from casty_trio import ClusterClient, ClusteredActorSystem, Queue
+from casty_trio._stores.workflow_commands import RunCommand, RunQuery
 from casty_trio._workflows.handles.requests import Apply, ApplyAll, ChangeQueue, Describe, FindRuns, RunRequest
 from casty_trio._workflows.hints import Hint
 from casty_trio._workflows.records import Parent, RunStart, encode_record
-from casty_trio._workflows.store.records import CommandResult, QueueChange, RunCommand, RunQuery
+from casty_trio._workflows.store.records import CommandResult, QueueChange
 from casty_trio.errors import NotConnectedError, RequestRefusedError, SystemClosedError
 from casty_trio.settings import ClientSettings
 from casty_trio.stores import PostgresStore
@@ -271,7 +272,7 @@ async def test_node_refuses_requests_that_no_handle_makes(shop: Shop) -> None:
     async with shop.client(settings=THROUGH_NODE) as client:
         for request in forged:
             with pytest.raises(RequestRefusedError):
-                await client._runs.request(request)
+                await client._workflows.runs.request(request)
 
 
 @pytest.mark.anyio

@@ -7,7 +7,7 @@ import anyio
 import pytest
 
 from casty_trio import Cron, Every, Queue, Workflow
-from casty_trio._workflows.store.records import RunCommand
+from casty_trio._stores.workflow_commands import RunCommand
 from casty_trio.errors import InvalidCallError, SettingsError, UnknownActorError, UnknownScheduleError, WorkflowPausedError
 from casty_trio.stores import MemoryStore
 from casty_trio.testing import ActorFailures, TestSystem

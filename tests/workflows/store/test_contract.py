@@ -15,16 +15,14 @@ from trio.testing import MockClock
 
 from casty_trio._stores.records import StoredMessage
 from casty_trio._stores.sql_store import SqlStore
+from casty_trio._stores.workflow_commands import RunCommand, RunQuery, stored_command
 from casty_trio._workflows.store import sql_runs
-from casty_trio._workflows.store.outbox import stored_command
 from casty_trio._workflows.store.records import (
     MAX_UNREAD,
     MAX_UNREAD_BYTES,
     MAX_WAITERS,
     QueueChange,
     QueueLimits,
-    RunCommand,
-    RunQuery,
     RunRow,
     Take,
     WorkerRow,

@@ -11,7 +11,7 @@ import pytest
 
 from casty_trio import ClusteredActorSystem, Workflow, job, step
 from casty_trio._stores.sql_store import SqlStore
-from casty_trio._workflows.store.records import RunCommand
+from casty_trio._stores.workflow_commands import RunCommand
 from casty_trio.errors import AwaitedWorkflowCancelledError, WorkflowPausedError
 from casty_trio.stores import PostgresStore, SqliteStore
 from tests.stores.postgres import new_database

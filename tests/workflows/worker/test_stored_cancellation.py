@@ -6,7 +6,7 @@ import anyio
 import pytest
 
 from casty_trio import Workflow, step
-from casty_trio._workflows.store.records import RunCommand
+from casty_trio._stores.workflow_commands import RunCommand
 from casty_trio.errors import AwaitedWorkflowCancelledError
 from casty_trio.stores import MemoryStore
 from casty_trio.testing import TestSystem

@@ -17,9 +17,10 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import asdict, replace
 
+from casty_trio._stores.workflow_commands import RunCommand
 from casty_trio._workflows.store.postgres.run_changes import CHANGE_FUNCTIONS, CHANGE_TYPES
 from casty_trio._workflows.store.postgres.run_queues import NOW, QUEUE_FUNCTIONS, QUEUE_LOCKS, QUEUE_TYPES
-from casty_trio._workflows.store.records import CommandResult, ExchangeResult, RunCommand, RunCommit, Take
+from casty_trio._workflows.store.records import CommandResult, ExchangeResult, RunCommit, Take
 from casty_trio._workflows.store.sql_runs import (
     EXPIRED,
     WHOLE_RUN,

@@ -11,16 +11,15 @@ import msgspec
 from msgspec.structs import replace
 
 from casty_trio._stores.age import AGE_COUNTER
+from casty_trio._stores.workflow_commands import Action, RunCommand
 from casty_trio._workflows.store.outbox import UNDELIVERABLE
 from casty_trio._workflows.store.records import (
     FORCED_OUTCOME,
     MAX_UNREAD,
     MAX_UNREAD_BYTES,
     MAX_WAITERS,
-    Action,
     CommandResult,
     CommitVerdict,
-    RunCommand,
     RunCommit,
     Verdict,
 )

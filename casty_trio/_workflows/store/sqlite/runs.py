@@ -8,7 +8,8 @@ from dataclasses import dataclass
 from typing import Any, Protocol
 
 from casty_trio._stores.sql_store import SqlStore
-from casty_trio._workflows.store.records import CommandResult, ExchangeResult, RunCommand, RunCommit, Take
+from casty_trio._stores.workflow_commands import RunCommand
+from casty_trio._workflows.store.records import CommandResult, ExchangeResult, RunCommit, Take
 from casty_trio._workflows.store.sql_runs import EXPIRED, SqlRuns, StoredExchange
 from casty_trio._workflows.store.sqlite.run_changes import RunChanges
 from casty_trio._workflows.store.sqlite.run_queues import RunTaker

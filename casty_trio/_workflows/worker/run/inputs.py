@@ -13,12 +13,12 @@ from typing import Final
 from casty_trio._durable.engine.store_calls import StoreCalls
 from casty_trio._durable.entities.gateway import EntityGateway
 from casty_trio._durable.entities.messages import Refused, Reply, Returned
+from casty_trio._stores.workflow_commands import Order
 from casty_trio._workflows.commands import error_of, unknown_workflow
 from casty_trio._workflows.journal import call_prefix
 from casty_trio._workflows.records import (
     JournalEntry,
     Operation,
-    Order,
     Phase,
     cancelled,
     decode_outcome,

@@ -1,12 +1,11 @@
-"""The methods with which nodes, clients and their actors reach workflows."""
+"""The methods with which nodes, clients and their actors reach workflows. `WorkflowCalls` does the work."""
 
 from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import AsyncIterator, Iterable
 from datetime import timedelta
-from functools import partial
-from typing import Any, Unpack, overload
+from typing import TYPE_CHECKING, Any, Unpack, overload
 
 from msgspec import UNSET, UnsetType
 
@@ -19,18 +18,17 @@ from casty_trio._base.interfaces.workflow_handle import (
     StartKeywords,
     WorkflowHandle,
     WorkflowOrJob,
+    is_workflow,
 )
 from casty_trio._durable.entities.access import EntityAccess
 from casty_trio._durable.entities.entity import Entity
 from casty_trio._durable.entities.find import FoundEntities
-from casty_trio._workflows.handles.handle import RunHandle
-from casty_trio._workflows.handles.many_starts import start_all
-from casty_trio._workflows.handles.queues import Queues
-from casty_trio._workflows.handles.requests import RunGateway
-from casty_trio._workflows.handles.search import FoundWorkflows, query_of
-from casty_trio._workflows.jobs.starter import RunStarter
-from casty_trio._workflows.store.records import QueueLimits
-from casty_trio._workflows.workflow import is_workflow, options_of
+
+if TYPE_CHECKING:
+    from casty_trio._workflows.calls import WorkflowCalls
+    from casty_trio._workflows.handles.queues import Queues
+    from casty_trio._workflows.handles.search import FoundWorkflows
+    from casty_trio._workflows.schedules.access import Schedules
 
 
 class WorkflowAccess(EntityAccess):
@@ -40,11 +38,8 @@ class WorkflowAccess(EntityAccess):
 
     @property
     @abstractmethod
-    def _runs(self) -> RunGateway: ...
-
-    @property
-    def _declared_queues(self) -> dict[str, QueueLimits]:
-        return {}
+    def _workflows(self) -> WorkflowCalls:
+        """Its first use may load `_workflows`."""
 
     def job[**P, R](
         self,
@@ -68,8 +63,7 @@ class WorkflowAccess(EntityAccess):
             >>> handle = await system.job(send_invoice, key="acme").start(17, language="de")
             >>> await handle.result()
         """
-        start_many = partial(start_all, self._entities, self._runs, checks_repetitions=True)
-        return RunStarter(self._entities, self.workflow, start_many, job, id, options)
+        return self._workflows.job(self.workflow, job, id, options)
 
     def workflow[A, R](
         self,
@@ -95,7 +89,7 @@ class WorkflowAccess(EntityAccess):
             >>> await checkout.start(order)
             >>> await checkout.result()
         """
-        return RunHandle(self._entities, self._runs, cls, id, call_timeout)
+        return self._workflows.handle(cls, id, call_timeout)
 
     async def start_workflows[A](
         self, cls: WorkflowOrJob[A, Any], items: Iterable[StartItem[A]], /, **options: Unpack[StartKeywords]
@@ -121,12 +115,12 @@ class WorkflowAccess(EntityAccess):
             >>> await system.start_workflows(Checkout, [(order.id, order, {"key": order.tenant}) for order in orders])
             [True, True, False]
         """
-        return [each.verdict == "done" for each in await start_all(self._entities, self._runs, cls, items, options)]
+        return await self._workflows.start_all(cls, items, options)
 
     @property
     def queues(self) -> Queues:
         """Shows, pauses and changes the queues of the cluster."""
-        return Queues(self._runs, lambda cls: options_of(cls).queue, self._declared_queues)
+        return self._workflows.queues()
 
     @overload
     def find[S](
@@ -175,8 +169,17 @@ class WorkflowAccess(EntityAccess):
             >>> await system.find(status="failed", key="acme").retry()
             3
         """
-        id_prefix = "" if prefix is UNSET else prefix
-        if cls is not None and not is_workflow(cls):
-            return FoundEntities[Any](self._entities, cls, id_prefix, after, fields)
-        query = query_of(cls, id_prefix, after, fields)
-        return FoundWorkflows(self._runs, self._entities.runtime.env, query, {"prefix": prefix, **fields})
+        if cls is None or is_workflow(cls):
+            return self._workflows.find(cls, prefix, after, fields)
+        return FoundEntities[Any](self._entities, cls, "" if prefix is UNSET else prefix, after, fields)
+
+
+class ScheduleAccess(WorkflowAccess):
+    """The methods of `ClusteredActorSystem` and `ClusterClient` for entities, workflows and schedules."""
+
+    __slots__ = ()
+
+    @property
+    def schedules(self) -> Schedules:
+        """Sets, lists, pauses, triggers and deletes the schedules of the cluster."""
+        return self._workflows.schedules()

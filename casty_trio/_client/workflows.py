@@ -1,0 +1,68 @@
+"""Attaches jobs and workflows to a client. No other file of `_client` imports `_workflows` at run time."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager, nullcontext
+from functools import cached_property
+from typing import TYPE_CHECKING
+
+from casty_trio._base.public_modules import load_all_stages
+from casty_trio._client.refs import ClientRefs
+from casty_trio._client.sync_calls import SyncCaller
+from casty_trio._durable.entities.gateway import EntityGateway
+from casty_trio._durable.workflow_access import ScheduleAccess
+from casty_trio._stores.member_directory import StoreDirectory
+
+if TYPE_CHECKING:
+    from casty_trio._workflows.calls import WorkflowCalls
+    from casty_trio._workflows.client.runs import ClientRuns
+    from casty_trio._workflows.client.sync_handles import SyncWorkflowCalls
+
+
+class ClientWorkflows:
+    """Loads the workflows of a client when the program first uses them, or at its start if it has a store."""
+
+    def __init__(self, refs: ClientRefs, gateway: EntityGateway, directory: StoreDirectory | None) -> None:
+        self._refs = refs
+        self._gateway = gateway
+        self._directory = directory
+        self._runs: ClientRuns | None = None
+        self._is_closed = False
+
+    @cached_property
+    def calls(self) -> WorkflowCalls:
+        return self._load_runs().calls
+
+    @asynccontextmanager
+    async def open(self) -> AsyncGenerator[None]:
+        """Perform requests during the block. Those that are open at its end fail."""
+        try:
+            async with nullcontext() if self._directory is None else self._load_runs().use_store():
+                yield
+        finally:
+            self._is_closed = True
+            self.wake_requests()
+            if self._directory is not None:
+                await self._directory.disconnect()
+
+    def wake_requests(self) -> None:
+        """Continue the requests that wait for a contact, because there is one, or because the client has ended."""
+        if self._runs is not None:
+            self._runs.wake_requests()
+
+    def _load_runs(self) -> ClientRuns:
+        load_all_stages()
+        from casty_trio._workflows.client.runs import ClientRuns
+
+        if self._runs is None:
+            self._runs = ClientRuns(self._refs, self._gateway, self._directory, lambda: self._is_closed)
+        return self._runs
+
+
+def load_sync_calls(connection: SyncCaller[ScheduleAccess]) -> SyncWorkflowCalls:
+    """Load the workflows of a `SyncClient`."""
+    load_all_stages()
+    from casty_trio._workflows.client.sync_handles import SyncWorkflowCalls
+
+    return SyncWorkflowCalls(connection)
