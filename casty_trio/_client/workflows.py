@@ -15,9 +15,9 @@ from casty_trio._durable.workflow_access import ScheduleAccess
 from casty_trio._stores.member_directory import StoreDirectory
 
 if TYPE_CHECKING:
-    from casty_trio._workflows.calls import WorkflowCalls
     from casty_trio._workflows.client.runs import ClientRuns
-    from casty_trio._workflows.client.sync_handles import SyncWorkflowCalls
+    from casty_trio._workflows.client.sync_handles import SyncHandleFactory
+    from casty_trio._workflows.handle_factory import HandleFactory
 
 
 class ClientWorkflows:
@@ -31,8 +31,8 @@ class ClientWorkflows:
         self._is_closed = False
 
     @cached_property
-    def calls(self) -> WorkflowCalls:
-        return self._load_runs().calls
+    def handles(self) -> HandleFactory:
+        return self._load_runs().handles
 
     @asynccontextmanager
     async def open(self) -> AsyncGenerator[None]:
@@ -60,9 +60,9 @@ class ClientWorkflows:
         return self._runs
 
 
-def load_sync_calls(connection: SyncCaller[ScheduleAccess]) -> SyncWorkflowCalls:
+def load_sync_handles(connection: SyncCaller[ScheduleAccess]) -> SyncHandleFactory:
     """Load the workflows of a `SyncClient`."""
     load_all_stages()
-    from casty_trio._workflows.client.sync_handles import SyncWorkflowCalls
+    from casty_trio._workflows.client.sync_handles import SyncHandleFactory
 
-    return SyncWorkflowCalls(connection)
+    return SyncHandleFactory(connection)

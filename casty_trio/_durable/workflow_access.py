@@ -1,4 +1,4 @@
-"""The methods with which nodes, clients and their actors reach workflows. `WorkflowCalls` does the work."""
+"""The methods with which nodes, clients and their actors reach workflows. `HandleFactory` does the work."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from casty_trio._durable.entities.entity import Entity
 from casty_trio._durable.entities.find import FoundEntities
 
 if TYPE_CHECKING:
-    from casty_trio._workflows.calls import WorkflowCalls
+    from casty_trio._workflows.handle_factory import HandleFactory
     from casty_trio._workflows.handles.queues import Queues
     from casty_trio._workflows.handles.search import FoundWorkflows
     from casty_trio._workflows.schedules.access import Schedules
@@ -38,7 +38,7 @@ class WorkflowAccess(EntityAccess):
 
     @property
     @abstractmethod
-    def _workflows(self) -> WorkflowCalls:
+    def _workflows(self) -> HandleFactory:
         """Its first use may load `_workflows`."""
 
     def job[**P, R](

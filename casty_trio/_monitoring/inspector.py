@@ -1,15 +1,17 @@
-"""The view into a running cluster that nodes and clients share. The dashboard and the command line use it."""
+"""The view into a running cluster that nodes and clients share. The dashboard and the command line use it.
+
+No other file of `_monitoring` imports `_workflows`. The methods here do so when they are called, to check their arguments.
+"""
 
 from __future__ import annotations
 
-import math
 from collections.abc import Awaitable, Callable
 from typing import Unpack
 
 from msgspec import UNSET, UnsetType
 
 from casty_trio._base.refs.entity import is_entity_id
-from casty_trio._base.validation import check_choice, check_count, check_flag, check_text, refuse
+from casty_trio._base.validation import check_count, check_flag, check_text, refuse
 from casty_trio._monitoring import requests
 from casty_trio._monitoring.inspector_results import (
     ClusterDetail,
@@ -27,13 +29,10 @@ from casty_trio._monitoring.inspector_results import (
     Triggered,
     Workflows,
 )
-from casty_trio._monitoring.requests import MAX_ROWS, Request
+from casty_trio._monitoring.requests import MAX_ROWS, Request, WorkflowFilters
 from casty_trio._stores.state_store import MAX_KEY_BYTES, is_storable
-from casty_trio._stores.workflow_commands import Order
-from casty_trio._workflows.handles.bulk_actions import ALLOWED_STATUSES, BulkAction, WorkflowAction, refuse_empty_filters
-from casty_trio._workflows.monitoring.workflow_filters import WorkflowFilters, checked_string, query_of
-from casty_trio._workflows.queue_options import check_limit
-from casty_trio.errors import AskError, SettingsError
+from casty_trio._stores.workflow_commands import Order, WorkflowAction
+from casty_trio.errors import SettingsError
 
 LAST_NUMBER = 2**63 - 1
 
@@ -195,6 +194,8 @@ class Inspector:
         Examples:
             >>> page = await system.inspector.workflows(status="failed", key="acme")
         """
+        from casty_trio._workflows.monitoring.workflow_filters import query_of
+
         check_count("before", before, 0, LAST_NUMBER)
         check_count("limit", limit, 1, MAX_ROWS)
         return await self._ask(requests.GetWorkflows(query_of(type, filters), before, limit), Workflows)
@@ -241,7 +242,7 @@ class Inspector:
             >>> await system.inspector.retry_all(queue="invoices", reason="ConnectionError")
             212
         """
-        return await _control_pages(self._send, _first_page("retry", type, filters, Order(), as_of, reason))
+        return await self._control_all("retry", type, filters, Order(), as_of, reason)
 
     async def resume_all(
         self,
@@ -255,7 +256,7 @@ class Inspector:
     ) -> int:
         """Resume the paused workflows of a list, and return their number. See `retry_all` and `WorkflowHandle.resume`."""
         order = _order(force, accept_stored)
-        return await _control_pages(self._send, _first_page("resume", type, filters, order, as_of, reason))
+        return await self._control_all("resume", type, filters, order, as_of, reason)
 
     async def cancel_all(
         self,
@@ -270,7 +271,20 @@ class Inspector:
 
         Without ``status``, ``problem`` and ``reason``, this includes those that have made progress after ``as_of``.
         """
-        return await _control_pages(self._send, _first_page("cancel", type, filters, _order(force), as_of, reason))
+        return await self._control_all("cancel", type, filters, _order(force), as_of, reason)
+
+    async def _control_all(
+        self,
+        action: WorkflowAction,
+        kind: str | UnsetType,
+        filters: WorkflowFilters,
+        order: Order,
+        as_of: object,
+        reason: object,
+    ) -> int:
+        from casty_trio._workflows.monitoring.bulk_requests import control_pages, first_page
+
+        return await control_pages(self._send, first_page(action, kind, filters, order, as_of, reason))
 
     async def queues(self) -> QueueList:
         """Return the queues of workflows, with their limits and their lengths."""
@@ -290,6 +304,8 @@ class Inspector:
         self, name: str, *, limit: int | UnsetType | None = UNSET, limit_per_key: int | UnsetType | None = UNSET
     ) -> None:
         """Change the limits of a queue, as `Queues.set_limits` does. None is unlimited. An omitted limit is unchanged."""
+        from casty_trio._workflows.queue_options import check_limit
+
         check_text("name", name)
         if limit is UNSET and limit_per_key is UNSET:
             raise SettingsError("no limit is given: name limit, limit_per_key or both")
@@ -397,33 +413,6 @@ def _order(force: bool, accept_stored: bool = False) -> Order:
     check_flag("force", force)
     check_flag("accept_stored", accept_stored)
     return Order(force, accept_stored)
-
-
-def _first_page(
-    action: WorkflowAction, type_name: str | UnsetType, filters: WorkflowFilters, order: Order, as_of: object, reason: object
-) -> requests.ControlPage:
-    refuse_empty_filters({"type": type_name, "reason": reason, **filters})
-    query = query_of("" if type_name is UNSET else type_name, filters)
-    for status in query.statuses:
-        check_choice(f"the status of workflows to {action}", status, ALLOWED_STATUSES[action])
-    if as_of is not None and not (isinstance(as_of, float) and math.isfinite(as_of)):
-        refuse("as_of", as_of, "the value as_of of a list of workflows")
-    text = "" if reason is UNSET else checked_string("reason", reason)
-    return requests.ControlPage(BulkAction(action, query, order), text, as_of)
-
-
-async def _control_pages(send: Callable[[Request], Awaitable[bytes]], request: requests.ControlPage | None) -> int:
-    total = 0
-    while request is not None:
-        try:
-            reply = requests.unpack(await send(request), requests.PageControlled)
-        except AskError as error:
-            if total:
-                error.add_note(f"At least {total:,} of the workflows have got the request to {request.bulk.action}.")
-            raise
-        total += reply.count
-        request = reply.following
-    return total
 
 
 def _check_id(what: str, value: str) -> None:

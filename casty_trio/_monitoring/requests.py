@@ -7,15 +7,16 @@ part of the reply, and joins the parts.
 from __future__ import annotations
 
 import zlib
-from typing import Annotated, Final, Literal
+from datetime import datetime
+from typing import Annotated, Final, Literal, TypedDict
 
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
-from casty_trio._stores.workflow_commands import Order, RunQuery
+from casty_trio._base.interfaces.workflow_handle import WorkflowStatus
+from casty_trio._stores.workflow_commands import BulkAction, Order, RunCommand, RunQuery, WorkflowAction
 from casty_trio._wire.serialization.types.type_names import message
 from casty_trio._wire.transport.messages import ShardQuery
-from casty_trio._workflows.handles.bulk_actions import BulkAction, WorkflowAction
 from casty_trio.errors import ReplyDecodeError
 
 PATH: Final = "/$inspection"
@@ -34,6 +35,21 @@ RandomKey = Annotated[str, Meta(max_length=64)]
 
 FormState = Literal["new", "started", "done", "in doubt"]
 """The progress of the action of a form. A form that was refused has changed nothing, and is ``new`` again."""
+
+
+WorkflowProblem = Literal["failing", "hung", "flooded"]
+
+
+class WorkflowFilters(TypedDict, total=False):
+    """The keywords that `Inspector.workflows` describes."""
+
+    status: WorkflowStatus
+    problem: WorkflowProblem
+    queue: str
+    key: str
+    prefix: str
+    since: datetime
+    until: datetime
 
 
 class _Request(msgspec.Struct, frozen=True, tag=True, tag_field="request"):
@@ -109,6 +125,20 @@ class EncodeStart(_Request, frozen=True):
 
     type: str
     json: str
+
+
+class EncodedStart(msgspec.Struct, frozen=True):
+    """The reply to `EncodeStart`.
+
+    Attributes:
+        types: the served types of workflows.
+        command: the start, without an id and a run id; None if the type is not served, or the JSON does not fit.
+        refusal: why the JSON does not fit.
+    """
+
+    types: tuple[str, ...] = ()
+    command: RunCommand | None = None
+    refusal: str = ""
 
 
 class GetQueues(_Request, frozen=True):
@@ -219,17 +249,18 @@ Query = (
     | GetDeadLetters
     | GetFailedMessages
     | GetStore
-    | GetWorkflows
-    | EncodeStart
-    | GetQueues
-    | GetSchedules
     | CheckSession
     | RecordForm
 )
-SingleAction = ControlWorkflow | DeleteQueue | Resolve | Drain | Down
+SingleAction = Resolve | Drain | Down
+
 JobAction = ControlQueue | ControlSchedule | TriggerSchedule
-Action = SingleAction | ControlPage | JobAction
-Request = Query | Action
+WorkflowChange = ControlWorkflow | ControlPage | DeleteQueue | JobAction
+WorkflowRequest = GetWorkflows | EncodeStart | GetQueues | GetSchedules | WorkflowChange
+"""The requests that a node passes to its workflows."""
+
+Action = SingleAction | WorkflowChange
+Request = Query | SingleAction | WorkflowRequest
 
 
 @message("casty_trio.Inspect")

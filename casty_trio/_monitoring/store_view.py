@@ -21,25 +21,19 @@ from casty_trio._base.env import Env
 from casty_trio._base.error_text import describe_error, shortened
 from casty_trio._base.event_loop import current_time
 from casty_trio._base.failure_guards import catch_failures
-from casty_trio._durable.entities.gateway import EntityGateway
 from casty_trio._durable.shared_data import storage
 from casty_trio._monitoring.dashboard_records import DashboardRecords
 from casty_trio._monitoring.inspector_results import (
     EntityDetail,
     EventDetail,
     FailedMessages,
-    QueueList,
-    ScheduleList,
     StoreDetail,
     StoredType,
-    Workflows,
 )
-from casty_trio._monitoring.requests import CheckSession, FormState, GetFailedMessages, GetSchedules, GetWorkflows
+from casty_trio._monitoring.requests import CheckSession, FormState, GetFailedMessages
 from casty_trio._monitoring.stored_values import MAX_STATE_LENGTH, bounded_value, message_detail
 from casty_trio._stores import system_records
 from casty_trio._stores.state_store import StateStore, is_storable
-from casty_trio._workflows.monitoring.stored_jobs import JobCounts, StoredJobs
-from casty_trio._workflows.monitoring.stored_workflows import StoredWorkflows
 from casty_trio.errors import RequestRefusedError, StoreUnavailableError
 
 READ_TIMEOUT: Final = 0.7
@@ -66,14 +60,18 @@ STATE_PAGE: Final = 2_000
 
 _NO_REPLY: Final = "the store has not replied within"
 
+type ReadWorkflow = Callable[[str, str, Mapping[int, str]], Awaitable[EntityDetail | None]]
+
 
 class StoreView:
-    """Reads the store for an `Inspector`, with timeouts. A read reports its failure in ``store_error`` of its result."""
+    """Reads the store for an `Inspector`, with timeouts. A read reports its failure in ``store_error`` of its result.
 
-    def __init__(self, store: StateStore, nursery: ServiceNursery, gateway: EntityGateway, env: Env) -> None:
+    ``read_workflow`` takes the arguments of `entity`, and returns None if they name no workflow.
+    """
+
+    def __init__(self, store: StateStore, nursery: ServiceNursery, env: Env, read_workflow: ReadWorkflow) -> None:
         self._store = store
-        self._workflows = StoredWorkflows(store.runs)
-        self._jobs = StoredJobs(store, gateway)
+        self._read_workflow = read_workflow
         self._records = DashboardRecords(store, env)
         self._nursery = nursery
         self._count: _Count | None = None
@@ -87,15 +85,13 @@ class StoreView:
         if not (is_storable(kind) and is_storable(entity_id)):
             return EntityDetail(kind, entity_id)
         try:
-            return await self._within(READ_TIMEOUT, partial(self._read_entity, kind, entity_id, node_ids))
+            return await call_within(self._nursery, READ_TIMEOUT, partial(self._read_entity, kind, entity_id, node_ids))
         except StoreUnavailableError as error:
             return EntityDetail(kind, entity_id, store_error=str(error))
 
     async def _read_entity(self, kind: str, entity_id: str, node_ids: Mapping[int, str]) -> EntityDetail:
-        found = await self._workflows.look_up(kind, entity_id)
-        if found.row is not None:
-            workflow = await self._workflows.detail(found.row, found.now)
-            return EntityDetail(kind, entity_id, node=node_ids.get(found.row.owner), workflow=workflow)
+        if (workflow := await self._read_workflow(kind, entity_id, node_ids)) is not None:
+            return workflow
         row = await self._store.read(kind, entity_id)
         stored = await self._store.list_messages((kind, entity_id), 0, MESSAGE_PAGE)
         events = [] if row is None else await self._store.last_events(kind, entity_id, MAX_EVENTS)
@@ -119,41 +115,10 @@ class StoreView:
         read = self._store.set_aside if request.set_aside else self._store.retrying
         limit = request.limit
         try:
-            found = await self._within(READ_TIMEOUT, partial(read, request.after, limit + 1))
+            found = await call_within(self._nursery, READ_TIMEOUT, partial(read, request.after, limit + 1))
         except StoreUnavailableError as error:
             return FailedMessages(store_error=str(error))
         return FailedMessages(tuple(map(message_detail, found[:limit])), has_more=len(found) > limit)
-
-    async def workflows(self, request: GetWorkflows) -> Workflows:
-        """One page of the list of workflows. It lacks the counts if they take too long."""
-        deadline = current_time() + READ_TIMEOUT
-        try:
-            page = await self._within(READ_TIMEOUT, partial(self._workflows.page, request))
-        except StoreUnavailableError as error:
-            return Workflows(store_error=str(error))
-        try:
-            counts = await self._within(deadline - current_time(), partial(self._workflows.counts, request.query))
-        except StoreUnavailableError:
-            return page
-        return replace(page, counts=counts)
-
-    async def job_counts(self, *, is_worker: bool) -> JobCounts:
-        """Count the workflows that need attention. A failed read raises `StoreUnavailableError`."""
-        return await self._within(COUNTING_TIME, partial(self._jobs.counts, is_worker=is_worker))
-
-    async def queues(self) -> QueueList:
-        """Read the limits and lengths of all queues."""
-        try:
-            return await self._within(READ_TIMEOUT, self._jobs.queues)
-        except StoreUnavailableError as error:
-            return QueueList(store_error=str(error))
-
-    async def schedules(self, request: GetSchedules) -> ScheduleList:
-        """One page of the schedules, in the order of their names."""
-        try:
-            return await self._within(READ_TIMEOUT, partial(self._jobs.schedules, request))
-        except StoreUnavailableError as error:
-            return ScheduleList(store_error=str(error))
 
     async def contents(self) -> StoreDetail:
         """Return the class and the location of the store, and the numbers of its states and messages by type.
@@ -188,40 +153,41 @@ class StoreView:
             RequestRefusedError: there is no such message.
             StoreUnavailableError: the store has failed. The change may still take effect.
         """
-        if not await self._within(CHANGE_TIMEOUT, partial(self._store.resolve, number, retry=retry)):
+        if not await call_within(self._nursery, CHANGE_TIMEOUT, partial(self._store.resolve, number, retry=retry)):
             raise RequestRefusedError(f"the store has no message {number} that has failed or is set aside")
 
     async def has_session_ended(self, session: CheckSession) -> bool:
         """Look for a logout from the dashboard. A failure raises `StoreUnavailableError`."""
-        return await self._within(READ_TIMEOUT, partial(self._records.has_ended, session))
+        return await call_within(self._nursery, READ_TIMEOUT, partial(self._records.has_ended, session))
 
     async def write_logout(self, key: str) -> None:
         """Store a logout from the dashboard. A failure raises `StoreUnavailableError`."""
-        await self._within(RECORD_TIMEOUT, partial(self._records.write_logout, key))
+        await call_within(self._nursery, RECORD_TIMEOUT, partial(self._records.write_logout, key))
 
     async def write_form(self, key: str, state: FormState) -> FormState:
         """Set the state of a form, and return the previous one. A failure raises `StoreUnavailableError`."""
-        return await self._within(RECORD_TIMEOUT, partial(self._records.write_form, key, state))
+        return await call_within(self._nursery, RECORD_TIMEOUT, partial(self._records.write_form, key, state))
 
-    async def _within[T](self, timeout: float, call: Callable[[], Awaitable[T]]) -> T:
-        """Return the result of a call to the store. Raises a `StoreUnavailableError` if it fails or exceeds the timeout."""
-        results: list[T] = []
-        failures: list[Exception] = []
-        ended = anyio.Event()
-        deadline = current_time() + timeout
 
-        async def run() -> None:
-            with catch_failures(failures.append), anyio.CancelScope(deadline=deadline):
-                results.append(await call())
-            ended.set()
+async def call_within[T](nursery: ServiceNursery, timeout: float, call: Callable[[], Awaitable[T]]) -> T:
+    """Return the result of a call to the store. Raises a `StoreUnavailableError` if it fails or exceeds the timeout."""
+    results: list[T] = []
+    failures: list[Exception] = []
+    ended = anyio.Event()
+    deadline = current_time() + timeout
 
-        self._nursery.start_soon(run, "inspection of the store")
-        with anyio.CancelScope(deadline=deadline):
-            await ended.wait()
-        if not results:
-            reason = describe_error(failures[0]) if failures else _timeout_text(timeout)
-            raise StoreUnavailableError(shortened(reason))
-        return results[0]
+    async def run() -> None:
+        with catch_failures(failures.append), anyio.CancelScope(deadline=deadline):
+            results.append(await call())
+        ended.set()
+
+    nursery.start_soon(run, "inspection of the store")
+    with anyio.CancelScope(deadline=deadline):
+        await ended.wait()
+    if not results:
+        reason = describe_error(failures[0]) if failures else _timeout_text(timeout)
+        raise StoreUnavailableError(shortened(reason))
+    return results[0]
 
 
 def _timeout_text(timeout: float) -> str:

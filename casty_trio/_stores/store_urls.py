@@ -1,4 +1,8 @@
-"""The one parser for ``store=``, which systems and the command line share."""
+"""The one parser for ``store=``, which systems and the command line share, and what the core knows about the stores.
+
+The functions import the stores when they are called. A store has the tables of workflows, which a program without one does
+not load.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,6 @@ def parse_store(value: StateStore | str | PathLike[str]) -> StateStore:
         >>> parse_store("shop.db")
         SqliteStore('shop.db')
     """
-    # A store has the tables of workflows. Programs without a store import this module, too, and must not load them.
     load_all_stages()
     from casty_trio._stores.postgres.store import PostgresStore
     from casty_trio._stores.sqlite.store import SqliteStore
@@ -37,3 +40,18 @@ def parse_store(value: StateStore | str | PathLike[str]) -> StateStore:
     if isinstance(value, str) and is_dsn(value) and value == value.strip():
         return PostgresStore(value)
     return SqliteStore(value)  # it refuses each string that was probably not meant as a path
+
+
+def sqlite_path(store: StateStore) -> str | None:
+    """Return the path of the file of a `SqliteStore`; None for any other store."""
+    from casty_trio._stores.sqlite.store import SqliteStore
+
+    return store.path if isinstance(store, SqliteStore) else None
+
+
+def limits_its_calls(store: StateStore) -> bool:
+    """Whether a connected store limits the time of each statement itself. A subclass may wait for something else."""
+    from casty_trio._stores.postgres.store import PostgresStore
+    from casty_trio._stores.sqlite.store import SqliteStore
+
+    return type(store) in (SqliteStore, PostgresStore)

@@ -11,6 +11,7 @@ from casty_trio._base.errors import WrongStoreError
 from casty_trio._base.refs.address import check_name
 from casty_trio._cluster.membership.member_table import MemberChange, MemberTable
 from casty_trio._stores.state_store import StateStore
+from casty_trio._stores.store_urls import sqlite_path
 from casty_trio.errors import SettingsError
 
 CRASHED_AFTER: Final = 7.0
@@ -21,7 +22,7 @@ POLL_INTERVAL: Final = 0.25
 
 def wrong_store_error(store: StateStore, owner: str, system: str) -> WrongStoreError:
     """Return the error for ``system``, which has found that its store belongs to ``owner``."""
-    place = getattr(store, "path", "STORE")  # only SQLite has one; a connection string may contain a password
+    place = sqlite_path(store) or "STORE"  # a connection string may contain a password
     command = shlex.join(["python", "-m", "casty_trio", "state", "rename", place, owner, system])
     return WrongStoreError(
         f"{store!r} belongs to the system {owner!r}, not to {system!r}: correct the name or the store. If {system!r} is to "

@@ -10,6 +10,9 @@ from casty_trio._base.interfaces.workflow_handle import WorkflowStatus
 from casty_trio._stores.records import StoredMessage
 from casty_trio._wire.serialization.types.secret_values import WithEncodedValues
 
+SCHEDULE_TYPE: Final = "casty_trio.Schedule"
+"""The name of the entity type of schedules. The id of an entity is the name of its schedule."""
+
 COMMAND: Final = "casty_trio.RunCommand"
 """A command starts with a name and a version like any stored message, so that tools can show it."""
 
@@ -117,6 +120,17 @@ class RunQuery(msgspec.Struct, frozen=True, omit_defaults=True):
     after: str | None = None
     before: int = 0
     limit: int = 100
+
+
+WorkflowAction = Literal["retry", "resume", "cancel"]
+
+
+class BulkAction(msgspec.Struct, frozen=True):
+    """An action, with the search for the workflows that it has not reached yet."""
+
+    action: WorkflowAction
+    query: RunQuery
+    order: Order
 
 
 def stored_command(command: RunCommand) -> StoredMessage:

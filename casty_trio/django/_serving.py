@@ -64,7 +64,7 @@ def _can_be_served(cls: type) -> bool:
 
 def serve_missing(system: ClusteredActorSystem, work: list[Any]) -> None:
     for each in work:
-        served = system._cluster.workflows.served.get(options_of(each).name)
+        served = system._node_workflows.service.served.get(options_of(each).name)
         if served is None or served.type.cls is not workflow_class(each):  # `serve` refuses two with one name
             system.serve(each)
 
@@ -84,13 +84,13 @@ async def unserved_types(system: ClusteredActorSystem) -> list[str]:
     persistence = system._runtime.persistence
     assert isinstance(persistence, PersistenceService)  # it has a store
     counts = await persistence.calls.attempt("count", partial(persistence.calls.store.runs.count, 1))
-    served = system._cluster.workflows.served
+    served = system._node_workflows.service.served
     return [name for name, found in counts.items() if name not in served and found.keys() - ENDED_STATUSES]
 
 
 def choose_queues(names: Iterable[str], system: ClusteredActorSystem) -> None:
     """Let a node run only the work in some queues. Without names, it runs all work."""
-    system._cluster.workflows.chosen_queues = frozenset(names)
+    system._node_workflows.service.chosen_queues = frozenset(names)
 
 
 def check_queues(names: Iterable[str], also_known: Iterable[str] = ()) -> None:
@@ -108,7 +108,7 @@ def check_queues(names: Iterable[str], also_known: Iterable[str] = ()) -> None:
 
 def serve_project(system: ClusteredActorSystem) -> None:
     """The program of the command ``casty_node``."""
-    workflows = system._cluster.workflows
+    workflows = system._node_workflows.service
     if workflows.chosen_queues:
         check_queues(workflows.chosen_queues, workflows.queues)
     serve_missing(system, find_work())

@@ -120,8 +120,7 @@ class _TestNode(TestSystem):
     async def _read_outboxes(self) -> None:
         rows = await asgiref.sync_to_async(lambda: fetch(TAKE.replace("casty_outbox", table("casty_outbox"))))()
         await self.store.post([self._in_own_time(each) for each in taken_messages(rows)])
-        assert self._cluster.outbox is not None  # it has a store
-        await self._cluster.outbox.deliver()
+        await self._node_workflows.outbox.deliver()
         for name in await unserved_types(self):
             if not name.startswith(PREFIX):
                 raise UsageError(f"no node would find {name}: import it in jobs.py of an installed app, or pass serve=")

@@ -23,7 +23,7 @@ from casty_trio._durable.entities.options import EntityBase, options_of as entit
 from casty_trio._durable.workflow_access import WorkflowAccess
 from casty_trio._stores.workflow_commands import RunCommand
 from casty_trio._wire.transport.messages import ShardQuery
-from casty_trio._workflows.calls import WorkflowCalls
+from casty_trio._workflows.handle_factory import HandleFactory
 from casty_trio._workflows.handles.requests import (
     REQUEST_TIMEOUT,
     Apply,
@@ -55,11 +55,11 @@ class CrashingSystem(WorkflowAccess):
     def __init__(self, process: Process) -> None:
         self._process = process
         self._gateway = _Gateway(process)
-        self._calls = WorkflowCalls(self._gateway, _RunGateway(process))
+        self._handles = HandleFactory(self._gateway, _RunGateway(process))
 
     @property
-    def _workflows(self) -> WorkflowCalls:
-        return self._calls
+    def _workflows(self) -> HandleFactory:
+        return self._handles
 
     @property
     def _entities(self) -> EntityGateway:

@@ -12,7 +12,7 @@ from casty_trio import ApplicationError, Queue, Workflow, job
 from casty_trio._base.env import RealEnv
 from casty_trio._cli import commands
 from casty_trio._cli.cluster import workflows
-from casty_trio._workflows.handles.bulk_actions import WorkflowAction
+from casty_trio._stores.workflow_commands import WorkflowAction
 from casty_trio.errors import SettingsError
 from casty_trio.testing import TestSystem
 from tests.helpers.event_loops import long_on_asyncio

@@ -11,8 +11,8 @@ from typing import Any, Final, NamedTuple
 import msgspec
 import trio
 
+from casty_trio._stores.workflow_commands import SCHEDULE_TYPE
 from casty_trio._workflows.records import ENDED_STATUSES, RunStart, decode_record
-from casty_trio._workflows.schedules.records import SCHEDULE_TYPE
 from tests.sim.method_invariants import decode
 from tests.sim.post_office import CHORES, MAIL, QUEUES, Job
 from tests.sim.store_server import StoreServer

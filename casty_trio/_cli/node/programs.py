@@ -105,7 +105,7 @@ def _check_constructor(name: str, cls: Any, usage: str) -> None:
 def _runs_on(system: ClusteredActorSystem, member: Any) -> bool:
     """Whether the roles and the queues of a node let it run an entity, a workflow or a job."""
     if is_workflow(member):
-        workflows = system._cluster.workflows  # pyright: ignore[reportPrivateUsage] # the chosen queues are not public
+        workflows = system._node_workflows.service  # pyright: ignore[reportPrivateUsage] # the chosen queues are not public
         return workflows.runs_here(options_of(member))
     return entity_options_of(member).role in (None, *system.self_node.roles)
 

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import heapq
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import unquote
 
 import anyio
@@ -28,28 +27,17 @@ from casty_trio._monitoring.inspector_results import (
     History,
     MemberDetail,
     NetworkDetail,
-    QueueList,
     RunningEntities,
     RunningEntity,
-    ScheduleList,
     StoreDetail,
     Top,
     Tree,
-    Workflows,
 )
+from casty_trio._monitoring.member_parts import MemberPart, Parts, both
 from casty_trio._monitoring.metric_history import Sample, join_samples
 from casty_trio._monitoring.requests import Request
 from casty_trio._monitoring.store_view import StoreView
-from casty_trio._node.inspection.node_view import EntityPart, MemberPart, NodeView, RunningPart
-from casty_trio._stores.state_store import is_storable
-from casty_trio._stores.workflow_commands import RunQuery
-from casty_trio._workflows.commands import order_command, repeatable
-from casty_trio._workflows.handles.bulk_actions import BulkAction
-from casty_trio._workflows.handles.requests import Apply, ChangeQueue, Describe, FindRuns
-from casty_trio._workflows.monitoring.json_starts import EncodedStart
-from casty_trio._workflows.monitoring.stored_workflows import is_selected
-from casty_trio._workflows.records import UNFINISHED
-from casty_trio._workflows.store.records import QueueChange
+from casty_trio._node.inspection.node_view import EntityPart, NodeView, RunningPart
 from casty_trio.errors import AskError, AskTimeoutError, RequestRefusedError, StoreUnavailableError
 
 if TYPE_CHECKING:
@@ -62,28 +50,8 @@ PART_TIMEOUT: Final = 0.7
 UNREACHABLE_TIMEOUT: Final = 0.1
 """Seconds that an unreachable member has for its part of a reply. This node may still reach it."""
 
-WORKFLOW_TIMEOUT: Final = 4.0
-"""Seconds for which an action on a workflow waits for the store."""
-
-
-REFUSALS: Final = {
-    "unknown": "there is no workflow {}",
-    "ended": "the workflow {} has ended already. If it has failed or was cancelled, retry starts it again",
-    "exists": "the workflow {} cannot be retried, because it is neither failed nor cancelled",
-    "child": "the workflow {} is a child, whose result belongs to its parent: retry the parent",
-}
-"""The error messages for an action on a workflow, by the verdict of the store."""
 
 LAST_MEMBER: Final = "no other member could take over from {}: start another node first"
-
-type Control = requests.ControlWorkflow | BulkAction
-
-
-class Parts[T](NamedTuple):
-    """The replies of the members to one request, and the node ids of those that have not replied in time."""
-
-    of: dict[Member, T]
-    silent: tuple[str, ...]
 
 
 class ClusterView:
@@ -100,7 +68,6 @@ class ClusterView:
         self._runtime = cluster.node.runtime
         self._cluster = cluster.cluster
         self._life_cycle = cluster.life_cycle
-        self._runs = cluster.runs
         self._own = own
         self._store = store
         self._forms: Forms = {}
@@ -134,26 +101,18 @@ class ClusterView:
                 return FailedMessages() if self._store is None else await self._store.failed_messages(request)
             case requests.GetStore():
                 return await self._store_in_detail(request)
-            case requests.GetWorkflows():
-                return await self._workflows(request)
-            case requests.EncodeStart():
-                return await self._encode_start(request)
-            case requests.GetQueues():
-                return QueueList() if self._store is None else await self._store.queues()
-            case requests.GetSchedules():
-                return ScheduleList() if self._store is None else await self._store.schedules(request)
             case requests.CheckSession():
                 return await (self._end_session(request) if request.ends else self._has_session_ended(request))
             case requests.RecordForm():
                 return await self._record_form(request)
 
     async def act(self, request: requests.SingleAction, asker: str) -> None:
-        """Carry out an operator's action: on a workflow, a stored message or a node, or the deletion of a queue.
+        """Carry out an operator's action on a stored message or a node.
 
         ``asker`` describes who has requested it, for the log.
 
         Raises:
-            RequestRefusedError: it names something that does not exist or has ended, or removes the last member.
+            RequestRefusedError: it names something that does not exist, or removes the last member.
             AskError: the store or the drained member has not replied.
         """
         self._node.cluster_log.info("%s %s", asker, await self._carry_out(request, asker))
@@ -165,12 +124,6 @@ class ClusterView:
                     raise RequestRefusedError(f"{self._runtime.node_id} has no store, so no stored message has failed")
                 await self._store.resolve(request.number, retry=request.retry)
                 return f"{'retries' if request.retry else 'discards'} the stored message {request.number}"
-            case requests.ControlWorkflow():
-                await self._control(request)
-                return _action_text(request, request.type, request.id)
-            case requests.DeleteQueue():
-                await self._delete_queue(request.name)
-                return f"deletes the queue {escaped(request.name)}"
             case requests.Drain():
                 await self._drain(request)
                 return f"drains {request.node}"
@@ -196,7 +149,7 @@ class ClusterView:
             raise RequestRefusedError(f"{node_id} has joined again as a new member, so nothing was done: check it first")
         return found
 
-    async def _gather[T](self, request: Request, part: type[T], members: Sequence[Member] | None = None) -> Parts[T]:
+    async def gather[T](self, request: Request, part: type[T], members: Sequence[Member] | None = None) -> Parts[T]:
         """Send a request to members concurrently, by default to all, and collect their replies of the type ``part``."""
         members = self._members if members is None else members
         found: dict[Member, T] = {}
@@ -233,13 +186,13 @@ class ClusterView:
         own = self._cluster.self_node
         # A member with this node's id is its previous start, whose series would be the same.
         neighbours = [each for each in self._members if each.host == own.host and each.node_id != own.node_id]
-        parts = await self._gather(request, list[NodeReport], neighbours)
+        parts = await self.gather(request, list[NodeReport], neighbours)
         return list({report.node_id: report for part in parts.of.values() for report in part}.values())
 
     async def _members_in_detail(self) -> ClusterDetail:
         members = self._members
         state = self._cluster.state
-        parts = await self._gather(requests.GetCluster(), MemberPart, members)
+        parts = await self.gather(requests.GetCluster(), MemberPart, members)
 
         def in_detail(member: Member) -> MemberDetail:
             part = parts.of.get(member)
@@ -263,10 +216,10 @@ class ClusterView:
 
     async def _drain(self, request: requests.Drain) -> None:
         drained = self._named(request.node, request.uid)
-        parts = await self._gather(requests.GetCluster(), MemberPart)
+        parts = await self.gather(requests.GetCluster(), MemberPart)
         if all(member in drained or part.is_leaving for member, part in parts.of.items()):
             raise RequestRefusedError(LAST_MEMBER.format(request.node))
-        if not (await self._gather(request, type(None), drained)).of:
+        if not (await self.gather(request, type(None), drained)).of:
             raise AskTimeoutError(f"{request.node} does not reply: if it has died, declare it down")
 
     def _down(self, request: requests.Down, asker: str) -> None:
@@ -278,7 +231,7 @@ class ClusterView:
     # --- The sessions and forms of the dashboard ----------------------------------------------------------------------
 
     async def _end_session(self, request: requests.CheckSession) -> bool:
-        await self._gather(request, bool)
+        await self.gather(request, bool)
         if self._store is not None:
             await self._store.write_logout(request.key)
         return True
@@ -290,7 +243,7 @@ class ClusterView:
                 if await self._store.has_session_ended(request):
                     return True
                 asked = [self._cluster.self_node]  # the store lacks a logout that has happened during its outage
-        return any((await self._gather(request, bool, asked)).of.values())
+        return any((await self.gather(request, bool, asked)).of.values())
 
     async def _record_form(self, request: requests.RecordForm) -> requests.FormState:
         if self._store is not None:
@@ -304,12 +257,12 @@ class ClusterView:
     # --- Actors -------------------------------------------------------------------------------------------------------
 
     async def _history(self, request: requests.GetHistory) -> History:
-        parts = await self._gather(request, list[Sample])
+        parts = await self.gather(request, list[Sample])
         samples = {member.node_id: part for member, part in parts.of.items()}
         return join_samples(samples, self._runtime.env.wall_time(), parts.silent)
 
     async def _top(self, request: requests.GetTop) -> Top:
-        parts = await self._gather(request, Top)
+        parts = await self.gather(request, Top)
 
         def worst(lists: Iterable[Sequence[Activity]], measure: Callable[[Activity], float]) -> tuple[Activity, ...]:
             return tuple(heapq.nlargest(request.limit, (each for found in lists for each in found), key=measure))
@@ -328,11 +281,11 @@ class ClusterView:
         store = self._store
         stored = EntityDetail(request.type, request.id)
         if store is None or not request.type:
-            parts = await self._gather(request, EntityPart)
+            parts = await self.gather(request, EntityPart)
         else:
             node_ids = {member.uid: member.node_id for member in self._members}
-            parts, stored = await _both(
-                lambda: self._gather(request, EntityPart), lambda: store.entity(request.type, request.id, node_ids)
+            parts, stored = await both(
+                lambda: self.gather(request, EntityPart), lambda: store.entity(request.type, request.id, node_ids)
             )
         if stored.workflow is not None:
             return replace(stored, silent=parts.silent)
@@ -359,7 +312,7 @@ class ClusterView:
         return replace(stored, **live, silent=parts.silent)
 
     async def _running(self, request: requests.GetRunning) -> RunningEntities:
-        parts = await self._gather(request, RunningPart)
+        parts = await self.gather(request, RunningPart)
         types = sorted({name for part in parts.of.values() for name in part.types})
         if request.type not in types and not parts.silent:
             raise _unknown_type(request.type, types)
@@ -371,23 +324,23 @@ class ClusterView:
 
     async def _tree(self, request: requests.GetTree) -> Tree:
         node_id = request.node or self._runtime.node_id
-        parts = await self._gather(request, Tree, self._named(node_id))
+        parts = await self.gather(request, Tree, self._named(node_id))
         return next(iter(parts.of.values()), Tree(node_id, silent=parts.silent))
 
     async def _network(self, request: requests.GetNetwork) -> NetworkDetail:
         node_id = request.node or self._runtime.node_id
-        parts = await self._gather(request, NetworkDetail, self._named(node_id))
+        parts = await self.gather(request, NetworkDetail, self._named(node_id))
         return next(iter(parts.of.values()), NetworkDetail(node_id, silent=parts.silent))
 
     async def _dead_letters(self, request: requests.GetDeadLetters) -> DeadLetters:
-        parts = await self._gather(request, list[DeadLetterDetail])
+        parts = await self.gather(request, list[DeadLetterDetail])
         letters = (each for part in parts.of.values() for each in part)
         return DeadLetters(tuple(heapq.nlargest(request.limit, letters, key=lambda each: each.at)), parts.silent)
 
     async def _store_in_detail(self, request: requests.GetStore) -> StoreDetail:
         if self._store is None:
             return StoreDetail()
-        parts, contents = await _both(lambda: self._gather(request, MemberPart), self._store.contents)
+        parts, contents = await both(lambda: self.gather(request, MemberPart), self._store.contents)
         reports = {member.node_id: part.report.store for member, part in parts.of.items() if part.report.store is not None}
         worst_first = sorted(reports.values(), key=lambda report: report.available)
         return replace(
@@ -399,88 +352,7 @@ class ClusterView:
             silent=parts.silent,
         )
 
-    # --- Workflows ----------------------------------------------------------------------------------------------------
-
-    async def _workflows(self, request: requests.GetWorkflows) -> Workflows:
-        store = self._store
-        if store is None:
-            return Workflows(counts={})
-        parts, page = await _both(lambda: self._gather(request, list[str]), lambda: store.workflows(request))
-        types = sorted({*page.types, *(name for part in parts.of.values() for name in part)})
-        if request.query.kind in ("", *types) or parts.silent or page.store_error:
-            return replace(page, types=tuple(types))
-        known = ", ".join(types) or "none"
-        raise RequestRefusedError(f"no member has the type of workflows {escaped(request.query.kind)}: these are {known}")
-
-    async def control_page(self, request: requests.ControlPage, asker: str) -> requests.PageControlled:
-        """Retry, resume or cancel one page of a list, in one transaction. ``asker`` names the sender in the log."""
-        if self._store is None:
-            raise RequestRefusedError(f"{self._runtime.node_id} has no store, so it has no workflows")
-        bulk = request.bulk
-        changed, rest = await bulk.change_page(
-            self._runs, self._runtime.env, WORKFLOW_TIMEOUT, partial(is_selected, request)
-        )
-        if rest is None and not bulk.query.before:  # nothing matches: this refuses a type with a typing error
-            await self._workflows(requests.GetWorkflows(bulk.query, 0, 1))
-        for run in changed:
-            self._node.cluster_log.info("%s %s", asker, _action_text(bulk, run.kind, run.id))
-        return requests.PageControlled(len(changed), None if rest is None else replace(request, bulk=rest))
-
-    async def _control(self, request: requests.ControlWorkflow) -> None:
-        verdict = "unknown"
-        if self._store is not None and is_storable(request.type) and is_storable(request.id):
-            command = order_command(request.action, request.type, request.id, request.order)
-            command = repeatable(command, self._runtime.env, WORKFLOW_TIMEOUT)
-            verdict = (await self._runs.request(Apply(command), WORKFLOW_TIMEOUT)).verdict
-        if verdict in REFUSALS:
-            raise RequestRefusedError(REFUSALS[verdict].format(escaped(f"{request.type}/{request.id}")))
-        with suppress(AskError):  # this waits briefly for the worker, so that the operator's next page shows the effect
-            await self._runs.request(Describe(request.type, request.id), WORKFLOW_TIMEOUT)
-
-    async def _delete_queue(self, name: str) -> None:
-        unknown = RequestRefusedError(f"there is no queue {name!r:.200}")
-        if not (name and is_storable(name)):
-            raise unknown
-        parts = await self._gather(requests.GetCluster(), MemberPart)
-        for each in (each for part in parts.of.values() for each in part.report.types):
-            if each.workflows is not None and each.workflows.queue == name:
-                raise RequestRefusedError(f"{each.name} declares the queue {name!r}: deploy a version without it first")
-        if (await self._runs.request(FindRuns(RunQuery(statuses=UNFINISHED, queue=name, limit=1)), WORKFLOW_TIMEOUT)).found:
-            raise RequestRefusedError(f"the queue {name!r} has unfinished workflows: let them end, or cancel them")
-        change = QueueChange(name, is_paused=False, resets=True, hides=True)
-        if (await self._runs.request(ChangeQueue(change), WORKFLOW_TIMEOUT)).verdict == "unknown":
-            raise unknown
-
-    async def _encode_start(self, request: requests.EncodeStart) -> EncodedStart:
-        parts = await self._gather(request, EncodedStart)
-        types = tuple(sorted({name for part in parts.of.values() for name in part.types}))
-        if parts.silent and request.type not in types:
-            raise AskTimeoutError(
-                f"{', '.join(parts.silent)} did not reply, and no other node serves {escaped(request.type)}"
-            )
-        return replace(max(parts.of.values(), key=lambda part: (part.command is not None, part.refusal)), types=types)
-
 
 def _unknown_type(name: str, types: Sequence[str]) -> RequestRefusedError:
     known = ", ".join(types) or "none"
     return RequestRefusedError(f"no member has the sharded type {escaped(name)}: the types are {known}")
-
-
-def _action_text(request: Control, kind: str, workflow_id: str) -> str:
-    verb = "retries" if request.action == "retry" else f"{request.action}s"
-    how = " by force" * request.order.force + " with its stored results" * request.order.accept_stored
-    return f"{verb} {escaped(kind)}/{escaped(workflow_id)}{how}"
-
-
-async def _both[T, U](first: Callable[[], Awaitable[T]], second: Callable[[], Awaitable[U]]) -> tuple[T, U]:
-    """Await two calls concurrently."""
-    firsts = list[T]()
-    seconds = list[U]()
-
-    async def run_second() -> None:
-        seconds.append(await second())
-
-    async with anyio.create_task_group() as tasks:
-        tasks.start_soon(run_second)
-        firsts.append(await first())
-    return firsts[0], seconds[0]

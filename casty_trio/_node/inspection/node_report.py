@@ -2,30 +2,24 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from casty_trio._actors.metrics.meters import WorkflowMeter
-from casty_trio._actors.metrics.outcomes import STEP_OUTCOMES, WORKFLOW_ENDS
-from casty_trio._actors.metrics.report_builder import histogram, report_skipped_runs, report_system
+from casty_trio._actors.metrics.report_builder import report_system
 from casty_trio._actors.metrics.reports import (
     MemberReport,
     NodeReport,
-    StepReport,
     TypeReport,
-    WorkflowReport,
 )
 
 if TYPE_CHECKING:
     from casty_trio._base.interfaces.events import ClusterState
     from casty_trio._cluster.sharding.region import Region
     from casty_trio._node.runtime.runtime import ClusterRuntime
-    from casty_trio._workflows.monitoring.stored_jobs import JobCounts
 
 
-def report_node(node: ClusterRuntime, counts: JobCounts) -> NodeReport:
+def report_node(node: ClusterRuntime) -> NodeReport:
     """The report of a node of a cluster."""
     report = report_system(node.node.runtime)
     state = node.cluster.state
@@ -38,32 +32,21 @@ def report_node(node: ClusterRuntime, counts: JobCounts) -> NodeReport:
         if name in types:  # else it is beyond the limit of names
             types[name] = replace(types[name], down_for=seconds)
 
-    worker = node.workflows.worker
-    running = Counter[str]() if worker is None else Counter(run.row.kind for run in worker.runs.held.values())
-    for name, served in node.workflows.served.items():
-        own = types.get(name) or TypeReport(name=name, kind="workflow", running=running[name])
-        types[name] = replace(own, workflows=_report_workflows(name, served.meter, counts))
-
     # A node that has left may have forgotten its cluster. Its own status would then be that of a new node.
     has_left = node.life_cycle.health == "left" and not state.cluster
     status = "removed" if has_left else str(node.cluster.self_node.status)
-    return replace(
+    report = replace(
         report,
         cluster_id=f"{state.cluster:x}" if state.cluster else "",
         status=status if node.node.runtime.running else "",
         members=_report_members(state),
         certificate_expires_at=node.node.connector.certificate_expires_at,
         types=tuple(types[name] for name in sorted(types)),
-        skipped_runs=report_skipped_runs(node.node.runtime.meters, node.workflows.served),
-        store=None if report.store is None else replace(report.store, old_snapshot=counts.old_snapshot),
-        queues=counts.queues,
-        unserved_workflows=counts.unserved,
-        blocked_schedules=counts.blocked_schedules,
-        failed_schedules=counts.failed_schedules,
         clients=len({each.link.peer.uid for each in node.node.connections if each.peer is None}),
         topics=node.topics.count_local_topics(),
         followers=node.topics.followed.count_followers(),
     )
+    return report if node.workflows is None else node.workflows.reports.add_to(report)
 
 
 def _report_members(state: ClusterState) -> tuple[MemberReport, ...]:
@@ -78,31 +61,6 @@ def _report_members(state: ClusterState) -> tuple[MemberReport, ...]:
             is_leader=state.leader is not None and state.leader.uid == member.uid,
         )
         for member in state.members
-    )
-
-
-def _report_workflows(kind: str, meter: WorkflowMeter, counts: JobCounts) -> WorkflowReport:
-    steps = (
-        StepReport(
-            name=name,
-            attempts={end: step.attempts[end] for end in STEP_OUTCOMES},
-            durations=histogram(step.durations),
-            waiting=dict(step.waiting),
-            waited={limit: step.waited[limit] for limit in step.waiting},
-        )
-        for name, step in sorted(meter.steps.items())
-    )
-    return WorkflowReport(
-        started=meter.changes["started"],
-        ended={status: meter.changes[status] for status in WORKFLOW_ENDS},
-        recently_ended=meter.recently_ended(),
-        pauses=meter.changes["paused"],
-        paused=counts.paused.get(kind, 0),
-        failing=counts.failing.get(kind, 0),
-        hung=counts.hung.get(kind, 0),
-        flooded=counts.flooded.get(kind, 0),
-        steps=tuple(steps),
-        queue=meter.queue,
     )
 
 

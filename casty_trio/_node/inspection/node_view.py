@@ -27,23 +27,13 @@ from casty_trio._monitoring.actor_activity import (
 )
 from casty_trio._monitoring.dashboard_records import Logouts, has_ended, remember_logout
 from casty_trio._monitoring.inspector_results import Activity, DeadLetterDetail, NetworkDetail, Value
+from casty_trio._monitoring.member_parts import MemberPart
 from casty_trio._monitoring.metric_history import STEP, Sample, Samples
 from casty_trio._monitoring.running_ids import INDEX_LIFETIME, RunningIds
 from casty_trio._monitoring.stored_values import MAX_STATE_LENGTH, bounded_value
-from casty_trio._workflows.monitoring.json_starts import encode_start
 
 if TYPE_CHECKING:
     from casty_trio._node.runtime.runtime import ClusterRuntime
-
-
-class MemberPart(msgspec.Struct, frozen=True):
-    """One node's reply about the cluster: its metrics and shards, whether it leaves, broken links and lost members."""
-
-    report: NodeReport
-    shards: dict[str, tuple[int, ...]]
-    is_leaving: bool
-    broken_links: tuple[tuple[str, str], ...]
-    lost: dict[str, float] = {}
 
 
 class EntityPart(msgspec.Struct, frozen=True):
@@ -95,17 +85,15 @@ class NodeView:
     def __init__(self, cluster: ClusterRuntime, report: Callable[[], NodeReport]) -> None:
         self._cluster = cluster
         self._runtime = cluster.node.runtime
+        self._workflows = cluster.workflows
         self._report = report
         self._running_ids: dict[EntityChildren, RunningIds] = {}
         self._activities = Activities(self._runtime, lambda name: cluster.sharding.spawned_region(name) is not None)
         self._samples: Samples | None = None
         self._logouts: Logouts = {}
 
-    async def take_samples(self, on_step: Callable[[], None]) -> None:
-        """Sample the metrics and the message counts of the actors every `STEP` seconds, and then call ``on_step``.
-
-        It runs forever.
-        """
+    async def take_samples(self) -> None:
+        """Sample the metrics and the message counts of the actors every `STEP` seconds. It runs forever."""
         clock = self._runtime.clock
         report = self._report()
         self._samples = Samples(report)
@@ -118,7 +106,8 @@ class NodeView:
             last, report = report, self._report()
             self._samples.add(report, steps)
             await self._activities.mark(report.actors, was_idle=_handled(report) == _handled(last))
-            on_step()
+            if self._workflows is not None:
+                self._workflows.reports.on_sample()
 
     async def part(self, request: requests.Request) -> object:  # noqa: C901 - one case for each request
         """Return this node's data for a request. For `Drain`, start to leave the cluster instead."""
@@ -143,9 +132,9 @@ class NodeView:
                 letters = list(self._runtime.recent_problems.letters)[-request.limit :]
                 return [DeadLetterDetail(each.at, self._runtime.node_id, *each.about, each.count) for each in letters[::-1]]
             case requests.GetWorkflows():
-                return list(self._cluster.workflows.served)
+                return self._workflow_types()
             case requests.EncodeStart():
-                return encode_start(self._cluster.workflows, request)
+                return requests.EncodedStart() if self._workflows is None else self._workflows.encode_start(request)
             case requests.CheckSession():
                 if request.ends:
                     remember_logout(self._logouts, request.key, self._runtime.env.wall_time())
@@ -183,6 +172,9 @@ class NodeView:
             protocol_errors=node.protocol_errors,
         )
 
+    def _workflow_types(self) -> list[str]:
+        return [] if self._workflows is None else list(self._workflows.service.served)
+
     def _sharded_types(self) -> tuple[str, ...]:
         return tuple(each.name for each in self._cluster.sharding.shard_types() if not is_internal_type(each.name))
 
@@ -201,7 +193,7 @@ class NodeView:
 
     def _entity(self, shard_type: str, entity_id: str) -> EntityPart:
         sharding = self._cluster.sharding
-        types = (*self._sharded_types(), *self._cluster.workflows.served)
+        types = (*self._sharded_types(), *self._workflow_types())
         if not shard_type:
             path = f"/{entity_id}"
             # The name of a singleton stands for its actor, which is a child, and exists on only one node.

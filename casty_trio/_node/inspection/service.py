@@ -19,15 +19,13 @@ from casty_trio._monitoring.requests import Inspect, Request
 from casty_trio._monitoring.store_view import StoreView
 from casty_trio._node.inspection.cluster_view import ClusterView
 from casty_trio._node.inspection.node_view import NodeView
+from casty_trio._node.runtime.workflows import reply_without_store
 from casty_trio._stores.state_store import StateStore
-from casty_trio._workflows.monitoring.job_actions import JobActions
-from casty_trio._workflows.monitoring.stored_jobs import JobCounts
 from casty_trio.errors import (
     ActorFailedError,
     AskError,
     OverloadedError,
     RequestRefusedError,
-    StoreUnavailableError,
     UsageError,
 )
 
@@ -37,9 +35,6 @@ if TYPE_CHECKING:
 MAX_OPEN: Final = 32
 """The maximum number of concurrent requests of clients on one node. Other nodes have a separate limit of this size."""
 
-UNSERVED_COUNTS: Final = 3
-"""A worker warns about a type that no node serves after this many reads of the store in a row have found its workflows."""
-
 
 class InspectionService:
     """Handles the requests of this node's inspector, of its clients, and of other members.
@@ -48,64 +43,35 @@ class InspectionService:
         cluster: the services of the node.
         store: its store, if it has one.
         report: returns its report.
-
-    Attributes:
-        job_counts: the numbers from the store, as they were last read; for the report of the node.
     """
 
     def __init__(self, cluster: ClusterRuntime, store: StateStore | None, report: Callable[[], NodeReport]) -> None:
         self._node = node = cluster.node
         self._runtime = node.runtime
         self._own = NodeView(cluster, report)
-        self._store = None if store is None else StoreView(store, node.nursery, cluster.entities.gateway, node.runtime.env)
-        self._view = ClusterView(cluster, self._own, self._store)
-        self._jobs = JobActions(cluster)
         self._workflows = cluster.workflows
-        self.job_counts: JobCounts = JobCounts()
-        self._unserved: dict[str, int] = {}  # for each type, how many counts in a row have found it unserved
+        store_view = None
+        if store is not None and self._workflows is not None:
+            store_view = StoreView(store, node.nursery, node.runtime.env, self._workflows.stored.read_workflow)
+        self._view = ClusterView(cluster, self._own, store_view)
         self._open = {True: 0, False: 0}  # by `Inspect.is_part`
         node.codec.register(Inspect)
         node.incoming.endpoints[requests.PATH] = self._receive
 
     def start(self) -> None:
         """Start the task that samples the metrics. It keeps running while the node leaves the cluster."""
-        self._node.nursery.start_soon(partial(self._own.take_samples, self._on_sample), "history")
-
-    def _on_sample(self) -> None:
-        for served in self._workflows.served.values():
-            served.meter.mark(self._runtime.clock())
-        self._read_store()
-
-    def _read_store(self) -> None:
-        """Start a task that reads the numbers of workflows and queues for the node's report."""
-
-        async def count(store: StoreView) -> None:
-            with suppress(StoreUnavailableError):  # the report keeps the previous numbers
-                self.job_counts = await store.job_counts(is_worker=bool(self._workflows.served))
-                self._warn_of_unserved_types()
-
-        if self._store is not None:
-            self._node.nursery.start_soon(partial(count, self._store), "counts workflows")
-
-    def _warn_of_unserved_types(self) -> None:
-        """Log each type once whose workflows keep waiting because no node serves it. Only workers do that."""
-        # If this node has left a class to other roles or queues, its work is meant to wait for them (F15).
-        served = self._workflows.served
-        self._unserved = {kind: self._unserved.get(kind, 0) + 1 for kind in self.job_counts.unserved if kind not in served}
-        kinds = ", ".join(kind for kind, counts in self._unserved.items() if counts == UNSERVED_COUNTS)
-        if served and kinds:
-            self._runtime.log.warning("workflows or jobs wait, but no node serves %s: pass it to serve on a node", kinds)
+        self._node.nursery.start_soon(self._own.take_samples, "history")
 
     async def handle(self, request: Request, asker: str = "the program") -> bytes:
         """Handle a request for the whole cluster, and return the encoded reply. ``asker`` names its sender in the log."""
         self._runtime.check_running()
         self._runtime.check_loop()
         await checkpoint()
-        if isinstance(request, requests.ControlPage):
-            return requests.pack(await self._view.control_page(request, asker))
-        if isinstance(request, requests.JobAction):
-            return requests.pack(await self._jobs.act(request, asker))
-        if isinstance(request, requests.Action):
+        if isinstance(request, requests.WorkflowRequest):
+            if self._workflows is None:
+                return requests.pack(reply_without_store(request, self._runtime.node_id))
+            return requests.pack(await self._workflows.requests.handle(request, asker, self._view.gather))
+        if isinstance(request, requests.SingleAction):
             await self._view.act(request, asker)
             return requests.pack(None)
         return requests.pack(await self._view.query(request))

@@ -27,7 +27,7 @@ from casty_trio._durable.entities.gateway import EntityGateway
 from casty_trio._stores.member_directory import StoreDirectory
 from casty_trio._wire.transport import messages
 from casty_trio._wire.transport.frames import FrameKind
-from casty_trio._workflows.calls import WorkflowCalls
+from casty_trio._workflows.handle_factory import HandleFactory
 from casty_trio._workflows.handles.requests import REQUEST_TIMEOUT, AwaitEnd, RunReply, RunRequest
 from casty_trio._workflows.handles.stored_runs import UNSERVED, StoreCall, StoredRuns
 from casty_trio._workflows.hints import Hint
@@ -57,7 +57,7 @@ class ClientRuns:
     def __init__(
         self, refs: ClientRefs, gateway: EntityGateway, directory: StoreDirectory | None, is_closed: Callable[[], bool]
     ) -> None:
-        self.calls: WorkflowCalls = WorkflowCalls(gateway, self)
+        self.handles: HandleFactory = HandleFactory(gateway, self)
         self._runtime = refs.runtime
         self._contact = refs.router.contact
         self._ref = _RunsRef(refs)

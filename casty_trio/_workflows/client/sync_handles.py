@@ -51,7 +51,7 @@ type Connection = SyncCaller[ScheduleAccess]
 context_copiers.extend((carry_into, carry_retries_into))
 
 
-class SyncWorkflowCalls:
+class SyncHandleFactory:
     """The work behind the methods of `SyncClient` for jobs and workflows."""
 
     def __init__(self, connection: Connection) -> None:

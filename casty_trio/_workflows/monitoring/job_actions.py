@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import anyio
 from msgspec import UNSET
 
 from casty_trio._base.error_text import escaped
+from casty_trio._base.logs import Log
 from casty_trio._monitoring.inspector_results import Triggered
 from casty_trio._monitoring.requests import ControlQueue, ControlSchedule, JobAction, TriggerSchedule
-from casty_trio._workflows.handles.queues import Queues
-from casty_trio._workflows.schedules.access import Schedules
+from casty_trio._workflows.handle_factory import HandleFactory
 from casty_trio.errors import (
     ApplicationError,
     AskTimeoutError,
@@ -21,9 +21,6 @@ from casty_trio.errors import (
     UsageError,
 )
 
-if TYPE_CHECKING:
-    from casty_trio._node.runtime.runtime import ClusterRuntime
-
 TIMEOUT: Final = 8.0
 """Seconds for one action. A client waits a little longer, so that it gets the reason."""
 
@@ -31,10 +28,10 @@ TIMEOUT: Final = 8.0
 class JobActions:
     """Pauses, resumes and changes queues and schedules on behalf of an `Inspector`."""
 
-    def __init__(self, cluster: ClusterRuntime) -> None:
-        self._queues = Queues(cluster.runs, lambda _: None, cluster.workflows.queues)
-        self._schedules = Schedules(cluster.entities.gateway, cluster.schedules.wait_declared)
-        self._log = cluster.node.cluster_log
+    def __init__(self, handles: HandleFactory, log: Log) -> None:
+        self._queues = handles.queues()
+        self._schedules = handles.schedules()
+        self._log = log
 
     async def act(self, request: JobAction, asker: str) -> Triggered | None:
         """Carry out an operator's action on a queue or a schedule. ``asker`` says who has requested it, for the log.

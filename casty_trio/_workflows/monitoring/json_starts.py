@@ -2,31 +2,15 @@
 
 from __future__ import annotations
 
-import msgspec
 from msgspec.structs import replace
 
 from casty_trio._actors.asks.idempotency_keys import fingerprint
 from casty_trio._durable.entities.serving.json_calls import ArgumentsFromJson
-from casty_trio._monitoring.requests import EncodeStart
-from casty_trio._stores.workflow_commands import RunCommand
+from casty_trio._monitoring.requests import EncodedStart, EncodeStart
 from casty_trio._workflows.commands import start_command
 from casty_trio._workflows.records import RunStart
 from casty_trio._workflows.service import WorkflowService
 from casty_trio.errors import InvalidCallError
-
-
-class EncodedStart(msgspec.Struct, frozen=True):
-    """The reply to `EncodeStart`.
-
-    Attributes:
-        types: the served types of workflows.
-        command: the start, without an id and a run id; None if the type is not served, or the JSON does not fit.
-        refusal: why the JSON does not fit.
-    """
-
-    types: tuple[str, ...] = ()
-    command: RunCommand | None = None
-    refusal: str = ""
 
 
 def encode_start(workflows: WorkflowService, request: EncodeStart) -> EncodedStart:

@@ -18,10 +18,10 @@ from casty_trio._monitoring.inspector_results import QueueList, ScheduleList, Sc
 from casty_trio._monitoring.requests import MAX_ROWS, GetSchedules
 from casty_trio._stores.state_index import StatePage, StateQuery
 from casty_trio._stores.state_store import StateStore, is_storable
-from casty_trio._stores.workflow_commands import FAILING_AFTER, RunQuery
+from casty_trio._stores.workflow_commands import FAILING_AFTER, SCHEDULE_TYPE, RunQuery
 from casty_trio._workflows.monitoring.paused_children import PausedChildren, find_paused_children
 from casty_trio._workflows.records import UNFINISHED, start_and_state
-from casty_trio._workflows.schedules.records import SCHEDULE_TYPE, ScheduleState, workflow_id
+from casty_trio._workflows.schedules.records import ScheduleState, workflow_id
 from casty_trio._workflows.store.records import QueueRow, RunLookup, RunRow
 
 MAX_QUEUES: Final = 200

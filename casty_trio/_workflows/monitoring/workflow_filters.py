@@ -5,30 +5,17 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from datetime import UTC, datetime
-from typing import Literal, TypedDict, cast, get_args
+from typing import cast, get_args
 
 from msgspec.structs import replace
 
 from casty_trio._base.interfaces.workflow_handle import WorkflowStatus
 from casty_trio._base.validation import check_choice, refuse
+from casty_trio._monitoring.requests import WorkflowFilters, WorkflowProblem
 from casty_trio._stores.state_store import MAX_KEY_BYTES, is_storable
 from casty_trio._stores.workflow_commands import FAILING_AFTER, RunQuery
 from casty_trio._workflows.handles import search
 from casty_trio.errors import SettingsError, UsageError
-
-WorkflowProblem = Literal["failing", "hung", "flooded"]
-
-
-class WorkflowFilters(TypedDict, total=False):
-    """The keywords that `Inspector.workflows` describes."""
-
-    status: WorkflowStatus
-    problem: WorkflowProblem
-    queue: str
-    key: str
-    prefix: str
-    since: datetime
-    until: datetime
 
 
 def query_of(type_name: str, filters: WorkflowFilters) -> RunQuery:

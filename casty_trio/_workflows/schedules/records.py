@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime
-from typing import Final
 
 import msgspec
 
@@ -12,9 +11,6 @@ from casty_trio._wire.serialization.types.secret_values import WithEncodedValues
 from casty_trio._wire.serialization.types.type_names import message
 from casty_trio._workflows.schedules.declarations import Declarations
 from casty_trio._workflows.schedules.schedule_info import ScheduleInfo
-
-SCHEDULE_TYPE: Final = "casty_trio.Schedule"
-"""The name of the entity type. The id of an entity is the name of its schedule."""
 
 
 class Definition(WithEncodedValues, frozen=True, omit_defaults=True):

@@ -11,7 +11,7 @@ from typing import Final
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 
-from casty_trio._workflows.monitoring.workflow_filters import WorkflowFilters
+from casty_trio._monitoring.requests import WorkflowFilters
 from casty_trio.web._admin.login import read_form
 
 FILTERS: Final = ("type", *WorkflowFilters.__annotations__)

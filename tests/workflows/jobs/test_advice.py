@@ -102,7 +102,7 @@ async def test_node_does_not_claim_to_serve_a_job_outside_its_queues(caplog: pyt
 
     caplog.set_level("INFO", "casty_trio")
     async with ClusteredActorSystem("shop", store=MemoryStore()) as system:
-        system._cluster.workflows.chosen_queues = frozenset(["mail"])  # as `casty_node --queue mail` does
+        system._node_workflows.service.chosen_queues = frozenset(["mail"])  # as `casty_node --queue mail` does
         _serve_all("tasks", {"send": send, "resize": resize}, system)
     assert "serves send from tasks" in caplog.text
 

@@ -280,7 +280,7 @@ MUTANTS = [
         "J16",
         "an action changes only the first page of a search",
         "workflows/handles/test_many.py::test_search_continues_at_its_cursor_and_an_action_reaches_all_pages",
-        ("BulkAction.change_page", "query_after(...)", "replace(query, before=1)"),
+        ("change_page", "query_after(...)", "replace(query, before=1)"),
     ),
     mutant(
         "J16-cancelled",

@@ -1,4 +1,4 @@
-"""`WorkflowCalls`: the work behind ``system.job``, ``system.workflow`` and the other methods of `WorkflowAccess`."""
+"""`HandleFactory`: the work behind ``system.job``, ``system.workflow`` and the other methods of `WorkflowAccess`."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from casty_trio._workflows.workflow import options_of
 
 
 @dataclass(frozen=True, eq=False, repr=False)
-class WorkflowCalls:
+class HandleFactory:
     """Creates the handles of jobs, workflows, queues and schedules for one node or client.
 
     Attributes:
