@@ -49,6 +49,7 @@ class ClientWorkflows:
     def wake_requests(self) -> None:
         """Continue the requests that wait for a contact, because there is one, or because the client has ended."""
         if self._runs is not None:
+            self._runs.is_closed = self._is_closed
             self._runs.wake_requests()
 
     def _load_runs(self) -> ClientRuns:
@@ -56,7 +57,8 @@ class ClientWorkflows:
         from casty_trio._workflows.client.runs import ClientRuns
 
         if self._runs is None:
-            self._runs = ClientRuns(self._refs, self._gateway, self._directory, lambda: self._is_closed)
+            self._runs = ClientRuns(self._refs, self._gateway, self._directory)
+            self._runs.is_closed = self._is_closed
         return self._runs
 
 

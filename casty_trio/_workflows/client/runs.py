@@ -7,7 +7,6 @@ for a result goes to the contact first, because nodes are notified of ends. All 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, suppress
 from typing import Final
 
@@ -51,19 +50,19 @@ class ClientRuns:
 
     Parameters:
         directory: its store, if it has one.
-        is_closed: returns whether the client has left its block.
+
+    Attributes:
+        is_closed: whether the client has left its block. Call `wake_requests` after setting it.
     """
 
-    def __init__(
-        self, refs: ClientRefs, gateway: EntityGateway, directory: StoreDirectory | None, is_closed: Callable[[], bool]
-    ) -> None:
+    def __init__(self, refs: ClientRefs, gateway: EntityGateway, directory: StoreDirectory | None) -> None:
         self.handles: HandleFactory = HandleFactory(gateway, self)
         self._runtime = refs.runtime
         self._contact = refs.router.contact
         self._ref = _RunsRef(refs)
         self._stored: StoredRuns | None = None
         self._waiting_for_contact: dict[anyio.CancelScope, None] = {}
-        self._is_closed = is_closed
+        self.is_closed: bool = False
         if directory is not None:
             connection = _StoreConnection(self._runtime, self._contact, directory)
             self._stored = StoredRuns(gateway, connection, self._send_hint)
@@ -86,7 +85,7 @@ class ClientRuns:
         error_class: type[AskTimeoutError] = NotConnectedError
 
         while clock() < deadline:
-            if self._is_closed():
+            if self.is_closed:
                 raise ClosedDuringAskError(self._runtime.failure or "the client has left its block")
 
             # A wait for a result prefers the contact: nodes are notified of ends, whereas the client has to poll the store.
