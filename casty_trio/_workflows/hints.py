@@ -79,12 +79,14 @@ class RunHints:
         on_hint: wakes the worker of this node.
         on_changed: wakes the callers that wait for a workflow. It gets the row if this node has just stored it.
         on_missed: wakes the callers that wait for any workflow of a type.
+        on_commands: tells the callers that an exchange has seen commands in the outbox.
     """
 
     def __init__(self, node: Node) -> None:
         self.on_hint: Callable[[], None] = lambda: None
         self.on_changed: Callable[[RunKey, RunRow | None], None] = lambda key, row: None
         self.on_missed: Callable[[str], None] = lambda kind: None
+        self.on_commands: Callable[[], None] = lambda: None
         self._node = node
         self._runtime = node.runtime
         self._unsent: dict[PeerConnection, Hint] = {}

@@ -108,6 +108,20 @@ async def test_result_is_not_that_of_a_replaced_run_whose_end_the_node_learns_la
     assert await office.result() == "NEW"
 
 
+async def test_result_is_not_that_of_a_run_that_a_start_in_the_outbox_replaces(office: Office) -> None:
+    """J10: the old run ends on this node before the next poll of the outbox."""
+    office.plan.scripts |= {"old": lambda job: job.act("old"), "new": lambda job: job.act("new")}
+    office.plan.actions["old"] = lambda job: anyio.sleep(0.1)
+    await anyio.sleep(0.1)
+    await office.job.start("old")
+    await anyio.sleep(0.05)
+    handle: Any = office.job
+    await office.node.store.post([stored_command(handle.as_tell("start", ("new",), {"reuse_id": True}))])
+    result = await office.result()
+    await anyio.sleep(2)
+    assert await office.result() == result
+
+
 async def test_result_of_an_ended_workflow_does_not_wait_for_a_worker_that_hangs(
     office: Office, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -229,6 +229,7 @@ class ExchangeResult(msgspec.Struct, kw_only=True):
         lost: the runs in ``held`` that did not belong to the worker before this call.
         owners: the other nodes whose runs have got events.
         has_woken: whether a run without an owner has got events.
+        has_commands: whether the outbox had commands. Only an exchange that ends a run has to report this.
         next_due: the earliest time after ``now`` at which a run becomes due; None if there is none, or no take.
     """
 
@@ -241,6 +242,7 @@ class ExchangeResult(msgspec.Struct, kw_only=True):
     lost: list[int] = []
     owners: list[int] = []
     has_woken: bool = False
+    has_commands: bool = False
     next_due: float | None = None
 
 

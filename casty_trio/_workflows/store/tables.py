@@ -97,6 +97,8 @@ RUN_BYTES: Final = "length(start) + coalesce(length(state), 0)"
 ENDED: Final = """stage = 'ended', owner = 0, place = NULL, due = NULL, failing_since = NULL, is_hung = false, tried_by = '',
     unique_value = NULL"""
 
+FIRST_COMMAND: Final = "SELECT position FROM casty_outbox WHERE channel = 0 ORDER BY position LIMIT 1"
+
 ABSORBING_RUN: Final = """
 SELECT number, id,
     (SELECT 1 FROM casty_outbox o WHERE o.kind = r.kind AND o.id = r.id AND channel + 0 = 0 LIMIT 1) AS has_commands

@@ -13,8 +13,8 @@ import pytest
 from msgspec.structs import replace
 
 from casty_trio._stores.sql_store import SqlStore
-from casty_trio._stores.workflow_commands import RunCommand
-from casty_trio._workflows.store.postgres.runs import CALL_EXCHANGE, CONTINUE_ONE, END_ONE, EXCHANGE_AND_READ
+from casty_trio._stores.workflow_commands import RunCommand, stored_command
+from casty_trio._workflows.store.postgres.runs import CONTINUE_ONE, END_ONE, EXCHANGE_AND_READ, EXCHANGE_ONLY
 from casty_trio._workflows.store.records import QueueChange, QueueLimits, RunRow, Take, WorkerRow
 from tests.stores.postgres import new_database, pgbouncer, query
 from tests.workflows.store.rows import TAKE, commit, empty_store, end, shared_database, start
@@ -58,11 +58,11 @@ async def test_quiet_histories_leave_the_same_rows(steps: int, monkeypatch: pyte
     async def only_functions(execute: Any, statement: str, *arguments: object) -> list[tuple[Any, ...]]:
         if statement in (CONTINUE_ONE, END_ONE):
             return []
-        return await execute(f"SELECT {CALL_EXCHANGE}::text" if statement == EXCHANGE_AND_READ else statement, *arguments)
+        return await execute(EXCHANGE_ONLY if statement == EXCHANGE_AND_READ else statement, *arguments)
 
     async def counted(execute: Any, statement: str, *arguments: object) -> list[tuple[Any, ...]]:
         rows: list[tuple[Any, ...]] = await execute(statement, *arguments)
-        if rows and (statement != EXCHANGE_AND_READ or rows[0][1] is not None):
+        if rows and (statement != EXCHANGE_AND_READ or rows[0][2] is not None):
             hits.append(statement)
         return rows
 
@@ -153,6 +153,17 @@ async def test_take_and_end_of_a_single_run_need_one_statement_each(
             last = end(row, entries=[b"1"], retention=math.inf)
             assert (await store.runs.exchange(1, [last], TAKE)).verdicts == ["accepted"]
             assert statements == [EXCHANGE_AND_READ, END_ONE]
+
+
+@pytest.mark.parametrize("take", [TAKE, None], ids=["plain", "function"])
+async def test_end_reports_whether_the_outbox_has_commands(take: Take | None) -> None:
+    """J10"""
+    async with empty_store(shared_database()) as store:
+        await store.runs.apply([start("a"), start("b")])
+        first, second = (await store.runs.exchange(1, [], TAKE, [])).taken
+        assert not (await store.runs.exchange(1, [end(first, entries=[b"1"])], take)).has_commands
+        await store.post([stored_command(start("b", reuse_id=True))])
+        assert (await store.runs.exchange(1, [end(second, entries=[b"1"])], take)).has_commands
 
 
 async def test_ends_beside_a_backlog_try_the_plain_statement_once_between_two_polls(monkeypatch: pytest.MonkeyPatch) -> None:

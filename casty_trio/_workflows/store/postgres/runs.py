@@ -32,7 +32,7 @@ from casty_trio._workflows.store.sql_runs import (
     to_json,
     uid_list,
 )
-from casty_trio._workflows.store.tables import ENDED, HAS_EVENTS, IS_QUEUED, LOST_WORKERS, SOON, run_tables
+from casty_trio._workflows.store.tables import ENDED, FIRST_COMMAND, HAS_EVENTS, IS_QUEUED, LOST_WORKERS, SOON, run_tables
 
 MAX_RETURNED_START: Final = 4_000
 """The bytes of the largest start that a take returns while it has its locks. The reply fits into the buffer of a socket."""
@@ -252,12 +252,15 @@ END_ONE: Final = (
         condition=f"key || '' = '' AND {HAS_NO_WAITER} AND {NOTHING_TO_TAKE}",
     )
     + ", nullif(casty_first_timer(), 'Infinity'), casty_settle(casty_notify_waiters(ARRAY[run], 'ended'))"
+    + f", ({FIRST_COMMAND})"
 )
 
 CALL_EXCHANGE: Final = "casty_exchange(?::bigint, ?::json, ?::json, ?::jsonb, ?::bigint[], ?::text[])"
 
+EXCHANGE_ONLY: Final = f"SELECT {CALL_EXCHANGE}::text, ({FIRST_COMMAND})"
+
 EXCHANGE_AND_READ: Final = f"""
-SELECT stored::text, {WHOLE_RUN} FROM {CALL_EXCHANGE} AS stored LEFT JOIN LATERAL (
+SELECT stored::text, NULL, {WHOLE_RUN} FROM {CALL_EXCHANGE} AS stored LEFT JOIN LATERAL (
     SELECT * FROM casty_run WHERE number = (stored->'taken'->>0)::bigint AND json_array_length(stored->'taken') = 1
         AND (stage || '', last_commit, event_count) = ('new', 0, 0) AND length(start) <= {MAX_RETURNED_START} LIMIT 1
 ) AS r ON true
@@ -307,8 +310,8 @@ class PostgresRuns(SqlRuns):
             return StoredExchange(result, served=served)
 
         # A poll follows each failure, and reads nothing under its locks. So a damaged row cannot stop the takes.
-        [(encoded, *run)] = await self._execute(
-            EXCHANGE_AND_READ if held is None and not commits else f"SELECT {CALL_EXCHANGE}::text",
+        [(encoded, first_command, *run)] = await self._execute(
+            EXCHANGE_AND_READ if held is None and not commits else EXCHANGE_ONLY,
             uid,
             to_json([_commit(commit) for commit in commits]),
             to_json([_command(each) | {"sender": commit.number} for commit in commits for each in commit.commands]),
@@ -317,6 +320,7 @@ class PostgresRuns(SqlRuns):
             served,
         )
         stored = msgspec.json.decode(encoded, type=StoredExchange)
+        stored.result.has_commands = first_command is not None
         if run and run[0] is not None:
             stored.result.taken = [replace(run_row(run), owner=uid, status="running", has_place=True)]
             stored.taken = []
@@ -339,8 +343,8 @@ class PostgresRuns(SqlRuns):
         elif take is not None and commit.outcome is not None and self._is_quiet and not take.paused:
             end = commit.status, commit.outcome, commit.retention
             lines = list(take.kinds), list(take.skipped_queues)
-            for now, next_due, owners in await self._execute(END_ONE, *progress, *end, *lines, *claim_and_entries):
-                result = ExchangeResult(now=now, next_due=next_due, verdicts=["accepted"])
+            for now, next_due, owners, command in await self._execute(END_ONE, *progress, *end, *lines, *claim_and_entries):
+                result = ExchangeResult(now=now, next_due=next_due, verdicts=["accepted"], has_commands=command is not None)
                 if owners is not None:
                     result.owners = [each for each in owners if each not in (0, uid)]
                     result.has_woken = 0 in owners

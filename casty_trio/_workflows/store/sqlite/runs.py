@@ -13,7 +13,7 @@ from casty_trio._workflows.store.records import CommandResult, ExchangeResult, R
 from casty_trio._workflows.store.sql_runs import EXPIRED, SqlRuns, StoredExchange
 from casty_trio._workflows.store.sqlite.run_changes import RunChanges
 from casty_trio._workflows.store.sqlite.run_queues import RunTaker
-from casty_trio._workflows.store.tables import HAS_EVENTS, LOST_WORKERS
+from casty_trio._workflows.store.tables import FIRST_COMMAND, HAS_EVENTS, LOST_WORKERS
 
 
 class OpenDatabase(Protocol):
@@ -103,6 +103,7 @@ class _Exchange:
         result.verdicts = changes.commit(self.uid, self.commits)
         result.owners = sorted(changes.notified - {0, self.uid})
         result.has_woken = 0 in changes.notified
+        result.has_commands = database.execute(FIRST_COMMAND).fetchone() is not None
 
         for uid in self._lost_workers(database):
             changes.free_runs_of(uid)
