@@ -14,6 +14,7 @@ import pytest
 from casty_trio import ClusteredActorSystem, Every, Workflow, step
 from casty_trio._cli.commands import main
 from casty_trio._monitoring import store_view
+from casty_trio._workflows.monitoring import runs_view
 from casty_trio.errors import WorkflowPausedError
 from casty_trio.settings import AccessSettings
 from tests.helpers.event_loops import long_on_asyncio
@@ -32,7 +33,8 @@ def store(tmp_path: Path) -> str:
 @pytest.fixture
 def run(store: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Run:
     """Runs a command in a thread. Returns its exit code, and all that it has printed."""
-    monkeypatch.setattr(store_view, "READ_TIMEOUT", 2.5)  # the command competes with the node for the interpreter
+    for view in (store_view, runs_view):
+        monkeypatch.setattr(view, "READ_TIMEOUT", 2.5)  # the command competes with the node for the interpreter
     for name, value in (("SYSTEM", "office"), ("STORE", store), ("TIMEOUT", "30")):
         monkeypatch.setenv(f"CASTY_{name}", value)
 

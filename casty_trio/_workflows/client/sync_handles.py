@@ -13,7 +13,6 @@ from types import EllipsisType
 from typing import Any, Generic, ParamSpec, TypeVar, Unpack, overload
 
 import anyio
-import anyio.lowlevel
 
 from casty_trio._base.interfaces.workflow_handle import (
     JobArguments,
