@@ -3,8 +3,6 @@
 The tests load this file where MkDocs is not installed, so it does not import MkDocs at the top.
 """
 
-from __future__ import annotations
-
 import inspect
 import posixpath
 import re

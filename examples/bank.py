@@ -3,8 +3,6 @@
 The program repeats no calls, and no call is lost, because an account stores its tells together with its balance.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import random

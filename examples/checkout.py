@@ -4,8 +4,6 @@ If the card is declined or the order is cancelled, it undoes what it has done. T
 the next one continues them.
 """
 
-from __future__ import annotations
-
 import os
 import tempfile
 from collections.abc import AsyncGenerator

@@ -5,8 +5,6 @@ confirmed. Five simulations with random faults check that every order is shipped
 careless warehouse, which ships repeated orders again.
 """
 
-from __future__ import annotations
-
 import logging
 from contextlib import suppress
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 Usually each node runs on its own machine. Here they share a process, and communicate over loopback.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from dataclasses import dataclass

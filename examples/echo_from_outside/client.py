@@ -3,8 +3,6 @@
 python -m examples.echo_from_outside.client port
 """
 
-from __future__ import annotations
-
 import os
 import sys
 

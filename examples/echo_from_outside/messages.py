@@ -1,7 +1,5 @@
 """The messages. The nodes and the client import this module, so each type has the same name in all processes."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from casty_trio import ActorRef, ServiceKey, Topic

@@ -3,8 +3,6 @@
 python -m examples.echo_from_outside.node name port [port of another node]
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

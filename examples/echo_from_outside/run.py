@@ -1,7 +1,5 @@
 """Starts two nodes and a client in three processes, and prints their output."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """An adapter: a ref that converts the replies of a service into messages of the actor that uses it."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass
 from functools import partial

@@ -1,7 +1,5 @@
 """Back-pressure with a bounded mailbox: `send` waits for room, and `tell` drops messages if there is none."""
 
-from __future__ import annotations
-
 import os
 
 import anyio

@@ -1,7 +1,5 @@
 """Banned players of a game: an operator's tool adds one, and a restart of the whole cluster keeps them."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 from contextlib import AsyncExitStack

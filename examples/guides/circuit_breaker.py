@@ -1,7 +1,5 @@
 """A circuit breaker: its rules are in an immutable value, and the state of the actor is the current value."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass, replace
 

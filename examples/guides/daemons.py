@@ -1,7 +1,5 @@
 """Four indexers on two nodes, each for a quarter of the documents. They start by themselves, and move when a node leaves."""
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """A job that runs at regular times, also after restarts. Every node starts it, and it runs on one of them."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 from dataclasses import dataclass

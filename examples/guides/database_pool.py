@@ -8,8 +8,6 @@ An account is saved only when it stops, so a crash loses its latest deposits. If
 With several nodes, also refuse the late save of a node that was paused: see docs/how-to/fence-your-database.md.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """A feature flag on three nodes: a client switches it on, and an actor on another node applies it without a restart."""
 
-from __future__ import annotations
-
 import os
 from contextlib import AsyncExitStack
 

@@ -1,7 +1,5 @@
 """The lifecycle of an actor: its hooks, and its events on the event stream."""
 
-from __future__ import annotations
-
 import os
 
 import anyio

@@ -1,7 +1,5 @@
 """Online users on two nodes: each node adds its own users, and the users of a removed node disappear."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 from pathlib import Path

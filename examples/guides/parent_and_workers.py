@@ -1,7 +1,5 @@
 """A parent that distributes tasks to workers, and starts a new worker when one has stopped."""
 
-from __future__ import annotations
-
 import os
 
 import anyio

@@ -1,7 +1,5 @@
 """Accounts that are passivated: after a minute without calls, if there are too many, or at their own request."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 A stored timer makes the order call the payment service, and repeat the call with the same id until it gets the receipt.
 """
 
-from __future__ import annotations
-
 import os
 import tempfile
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Slow work in a background task of an actor, which receives the result as a message."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """A cart that ends with its checkout, or expires some time after the last item was added."""
 
-from __future__ import annotations
-
 import os
 
 import anyio

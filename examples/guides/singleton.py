@@ -1,7 +1,5 @@
 """One ticket machine in a cluster of three nodes. When its node leaves, it continues on another node."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack

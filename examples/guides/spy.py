@@ -1,7 +1,5 @@
 """A spy: an actor that receives an event for each message of another actor, and of its children if requested."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """A stash: a store keeps messages while it connects, and then handles them in order."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass
 

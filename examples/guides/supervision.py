@@ -1,7 +1,5 @@
 """A supervision strategy that selects one of four directives, depending on the exception."""
 
-from __future__ import annotations
-
 import logging
 import os
 

@@ -1,7 +1,5 @@
 """Strategies for groups of actors (one for one, rest for one, all for one), and a failure that is escalated."""
 
-from __future__ import annotations
-
 import logging
 import os
 

@@ -1,7 +1,5 @@
 """Synchronous code, such as a view of Django or a task of Celery, calls an entity of the cluster."""
 
-from __future__ import annotations
-
 import os
 from concurrent.futures import Future
 from threading import Thread

@@ -4,8 +4,6 @@ A projection passes the events to the table, and continues after a restart. Afte
 table remembers the positions that it has counted.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import tempfile

@@ -1,7 +1,5 @@
 """A state machine: each colour is a behaviour, and handling a message gives the next one."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass
 

@@ -3,8 +3,6 @@
 python -m examples.loyalty_two_processes.node [port [file]]
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

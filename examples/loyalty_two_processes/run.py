@@ -3,8 +3,6 @@
 The second node continues with the stored points of the first one.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import tempfile

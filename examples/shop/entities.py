@@ -6,8 +6,6 @@ The account is a durable behaviour, because it is also a service, and starts aga
 (`remember_entities`). An `Entity` has neither of these options.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, Entity, Passivation, ServiceKey, Settings

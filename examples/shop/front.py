@@ -5,8 +5,6 @@ It is a member of the cluster without entities, and calls those of other nodes. 
 python -m examples.shop.front
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

@@ -3,8 +3,6 @@
 python -m examples.shop.node NAME FOLDER
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

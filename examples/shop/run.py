@@ -1,7 +1,5 @@
 """A shop in four processes: three nodes with carts, accounts and loyalty points, and a front node that starts them."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -3,8 +3,6 @@
 python -m examples.vault.client FOLDER NAME PORT THING
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

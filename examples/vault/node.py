@@ -3,8 +3,6 @@
 python -m examples.vault.node FOLDER [port]
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import signal

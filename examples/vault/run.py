@@ -3,8 +3,6 @@
 After the first client, the node is killed and started again. It continues with the same boxes.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import tempfile

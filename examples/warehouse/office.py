@@ -3,8 +3,6 @@
 python -m examples.warehouse.office FOLDER PORT
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

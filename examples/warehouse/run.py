@@ -1,7 +1,5 @@
 """Creates certificates, starts two nodes with them, and kills one while the other watches its actors."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import tempfile

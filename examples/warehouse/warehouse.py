@@ -3,8 +3,6 @@
 python -m examples.warehouse.warehouse FOLDER [port]
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A program that runs a system until it gets a signal. Arguments: the seconds of its shutdown hook, and the event loop."""
 
-from __future__ import annotations
-
 import signal
 import sys
 

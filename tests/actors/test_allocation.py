@@ -1,7 +1,5 @@
 """Allocation strategies for shards: they reach a stable state with few moves (S3, S4)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Asks of actors that wait for their next message. `tests/node/test_tasks_of_handlers.py` has remote asks, too."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from contextvars import ContextVar

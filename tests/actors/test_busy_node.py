@@ -1,7 +1,5 @@
 """The other tasks of a node get their turn, however many of its actors are ready to run (C5)."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine
 from typing import Any

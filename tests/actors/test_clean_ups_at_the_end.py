@@ -1,7 +1,5 @@
 """At the end of a system, clean-ups get more time while others keep finishing (L38)."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import AsyncIterator
 

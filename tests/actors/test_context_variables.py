@@ -1,7 +1,5 @@
 """Context variables (`contextvars`) of actors. An actor runs in the context of the code that spawned it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextvars import Context, ContextVar
 from dataclasses import dataclass

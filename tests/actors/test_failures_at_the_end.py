@@ -1,7 +1,5 @@
 """L22: a handler that calls a stopped actor at the end of the system logs a warning. Other failures stay errors."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any

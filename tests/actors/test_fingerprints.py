@@ -1,7 +1,5 @@
 """The fingerprint of the arguments of an ask with an idempotency key."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, date, datetime, time, timedelta, timezone

@@ -1,7 +1,5 @@
 """Ctrl-C may interrupt any instruction. The program always ends with a `KeyboardInterrupt`, and never hangs."""
 
-from __future__ import annotations
-
 import inspect
 import signal
 import sys

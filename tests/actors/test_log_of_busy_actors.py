@@ -1,7 +1,5 @@
 """Log of a stopping system: it names the actors that are still busy."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Sequence
 from typing import Any
 

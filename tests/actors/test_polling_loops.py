@@ -33,10 +33,10 @@ class Worker(Actor):
             await self._call()
 
 
-async def run_loop(choose_call):
+async def run_loop(choose_call, source=Source):
     for _ in range(20):  # the scheduler decides whether the loop makes another call before it is cancelled
         async with ActorSystem() as system:
-            await system.start(Worker, choose_call(await system.start(Source)))
+            await system.start(Worker, choose_call(await system.start(source)))
             await anyio.sleep(0.15)
 
 

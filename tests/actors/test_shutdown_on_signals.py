@@ -1,7 +1,5 @@
 """Shutdown of a system by signals: in child processes, in this process, and in simulations (L3, L12)."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import subprocess

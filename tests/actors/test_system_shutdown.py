@@ -1,7 +1,5 @@
 """Shutdown of a system: its phases, hooks and time limits (L3, L12, L14)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any, get_args

@@ -1,7 +1,5 @@
 """Use of a system from other threads: it raises an error and does not affect the actors."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from inspect import CORO_CLOSED, getcoroutinestate

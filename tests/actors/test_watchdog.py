@@ -1,7 +1,5 @@
 """Watchdog: a thread that reports actors which block the event loop (L3, L14)."""
 
-from __future__ import annotations
-
 import gc
 import importlib
 import logging

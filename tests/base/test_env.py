@@ -1,7 +1,5 @@
 """The real environment."""
 
-from __future__ import annotations
-
 import runpy
 import sys
 import threading

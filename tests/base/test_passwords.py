@@ -1,7 +1,5 @@
 """No output contains a piece of a password, however malformed its connection string is."""
 
-from __future__ import annotations
-
 import io
 import os
 import re

@@ -1,7 +1,5 @@
 """Settings from TOML files, errors in them, and the use of every key (L14)."""
 
-from __future__ import annotations
-
 import math
 import re
 import tomllib

@@ -1,7 +1,5 @@
 """A program whose steps and methods start processes."""
 
-from __future__ import annotations
-
 import multiprocessing
 import signal
 

@@ -1,7 +1,5 @@
 """Behaviours and start functions for the nodes of the command-line tests."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import sys

@@ -1,7 +1,5 @@
 """``python -m casty_trio secret`` and ``cert``: usable secrets and certificates, in files that only the owner can read."""
 
-from __future__ import annotations
-
 import os
 import stat
 import subprocess

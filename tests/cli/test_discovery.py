@@ -1,7 +1,5 @@
 """Command-line options from variables, and nodes and commands that find each other by a discovery."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """``python -m casty_trio node`` behaves the same on each event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import subprocess

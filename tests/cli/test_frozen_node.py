@@ -1,7 +1,5 @@
 """Nodes in real processes whose handlers block or end them: the ready file, the exit, and the next start (D9)."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """``node`` with ``--http``, ``--log-format`` and ``--workers``, in real processes."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

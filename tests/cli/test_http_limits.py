@@ -1,7 +1,5 @@
 """Strangers at the ports of a real node that may open 256 files."""
 
-from __future__ import annotations
-
 import select
 import socket
 import struct

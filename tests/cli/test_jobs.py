@@ -1,7 +1,5 @@
 """``queues`` and ``schedules``, and what ``state delete`` and ``workflows check`` do with queued workflows."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import AsyncGenerator, Awaitable, Callable

@@ -1,7 +1,5 @@
 """A forked process that outlives its killed node keeps neither the ports of the node nor the lock of its store."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

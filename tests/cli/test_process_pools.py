@@ -1,7 +1,5 @@
 """`multiprocessing` in the steps and methods of a node in a real process."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

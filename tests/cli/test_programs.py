@@ -1,7 +1,5 @@
 """The command ``node`` hosts an `Actor` class, and serves the entities, workflows and jobs of a module."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """``state timers``, ``messages``, ``stats``, ``delete`` and ``move``, on SQLite and on PostgreSQL."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """``workflows check`` replays the workflows of a store with other classes."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from pathlib import Path

@@ -1,8 +1,6 @@
 """Client program that uses neither Trio nor asyncio directly. As a script it takes a port and the name of the library to
 run on."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Workflows, and a simulated node and clients that share a store."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import wraps
 from typing import Any

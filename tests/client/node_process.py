@@ -3,8 +3,6 @@
 `tests.cluster.membership.chaos.child` describes how it is
 controlled."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from casty_trio import ActorContext, ActorRef, Behavior, Behaviors, ClusteredActorSystem, ServiceKey

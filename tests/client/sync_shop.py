@@ -32,8 +32,8 @@ class Added:
     item: str
 
 
-def renamed(method: Callable[["Cart"], Awaitable[int]]) -> Callable[["Cart"], Awaitable[int]]:
-    async def wrapper(self: "Cart") -> int:
+def renamed(method: Callable[[Cart], Awaitable[int]]) -> Callable[[Cart], Awaitable[int]]:
+    async def wrapper(self: Cart) -> int:
         return await method(self)
 
     return wrapper

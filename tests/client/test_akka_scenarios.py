@@ -30,8 +30,6 @@ Two features of Akka have no counterpart. There is no tunnel actor, because repl
 no subscriptions that survive a new client after a discovery, because the client stays the same.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Clients of a cluster whose receptionist is limited to nodes with a role (`ReceptionistSettings.role`)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """C10: a client uses only nodes whose heartbeats arrive in its store."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 import sqlite3

@@ -1,7 +1,5 @@
 """Clients that know only the store of their cluster."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import AsyncGenerator
 from contextlib import AsyncExitStack, asynccontextmanager

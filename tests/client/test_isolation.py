@@ -1,7 +1,5 @@
 """Repeated isolation of a client by a proxy that holds all data back, with real sockets."""
 
-from __future__ import annotations
-
 import logging
 
 import pytest

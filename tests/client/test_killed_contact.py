@@ -1,7 +1,5 @@
 """Failure of a client's contact under load: time to reconnect, and asks that fail."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

@@ -1,7 +1,5 @@
 """Mailboxes of a client's local actors: capacity and overflow (L4, L5, L7)."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Clients of nodes in separate processes: the contact is killed, or restarted."""
 
-from __future__ import annotations
-
 import trio
 
 from casty_trio import ClusterClient, Settings

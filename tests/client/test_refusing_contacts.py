@@ -1,7 +1,5 @@
 """Contact points that refuse a client. It tries the others, and raises an error only if all refuse."""
 
-from __future__ import annotations
-
 import math
 from functools import partial
 

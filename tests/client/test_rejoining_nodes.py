@@ -24,7 +24,7 @@ class Desk(Actor):
         return "done"
 
     @reentrant
-    async def start_call(self, desk: "ActorRef[Call[Desk]]") -> None:
+    async def start_call(self, desk: ActorRef[Call[Desk]]) -> None:
         self.ctx.start_soon(self._call, desk)
 
     async def _call(self, desk):

@@ -1,7 +1,5 @@
 """A contact does not forward a message whose type name the protocol reserves."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import anyio

@@ -1,7 +1,5 @@
 """Services, topics and replies of clients, and paths that they cannot reach, on Trio and on asyncio."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Use of a client from other threads, which it refuses (W8)."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Members and topology as a client sees them."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

@@ -1,7 +1,5 @@
 """Leases of a real Kubernetes API server that operators create, edit and delete. test_leases.py has the common cases."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

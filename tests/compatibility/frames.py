@@ -4,8 +4,6 @@ The fields of a sample have different values, so a recording shows if two of the
 sample by its kind and number. So keep its values, and append another sample for a new field.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """The program whose frames and stores are recorded. Add to it, but keep the names and fields that recordings contain."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Generator
 from contextlib import contextmanager
 from contextvars import ContextVar

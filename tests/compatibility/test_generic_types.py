@@ -1,7 +1,8 @@
 """This version reads the values that 0.1.0 has stored for generic aliases and functions.
 
 0.1.0 has written `generic_types.sql` with these classes, but with ``type Result[T, E]``. It has called ``Box.put``, and
-started ``Ranking``, which waits for its message.
+started ``Ranking``, which waits for its message. That program had string annotations, with which ``list[T]`` is
+stored as `Any`.
 """
 
 from __future__ import annotations

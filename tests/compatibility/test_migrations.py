@@ -1,7 +1,5 @@
 """What later releases need of the migrations and the statements of this one."""
 
-from __future__ import annotations
-
 import re
 from hashlib import sha256
 from pathlib import Path

@@ -1,7 +1,5 @@
 """This version continues with the store of each release. `record.fill` has written it."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import AsyncIterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Copies of the package with a further migration meet a cluster of three real processes under load."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """A node for `test_rolling_upgrade`. Its argument is the store, and it runs until its input ends."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Three node processes with PostgreSQL, a client that keeps them busy, and a Prometheus that watches them."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """A real Prometheus with the rules of deploy/alerts.yaml, whose durations are shortened."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

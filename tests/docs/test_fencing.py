@@ -1,7 +1,5 @@
 """The program in docs/how-to/fence-your-database.md keeps every confirmed deposit when a node is paused."""
 
-from __future__ import annotations
-
 import importlib.util
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tries each cell of the table in the security model, and checks that the table has each kind of request."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import asynccontextmanager, nullcontext

@@ -50,7 +50,7 @@ class Chat:
     services: Services
     fake: httpx2.AsyncClient
     path: str
-    request_ids: "count[int]" = field(default_factory=count)
+    request_ids: count[int] = field(default_factory=count)
 
     async def post(self, text: str, request_id: str = "") -> int:
         body = {"text": text, "request_id": request_id or str(next(self.request_ids))}

@@ -1,7 +1,5 @@
 """Code of a program that fails while it is cancelled."""
 
-from __future__ import annotations
-
 import anyio
 
 

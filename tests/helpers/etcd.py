@@ -1,7 +1,5 @@
 """An etcd server for the tests, and what other servers of the tests also need."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import time

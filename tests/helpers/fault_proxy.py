@@ -1,7 +1,5 @@
 """`FaultProxy`, a TCP proxy that stops and breaks connections of real sockets."""
 
-from __future__ import annotations
-
 import socket
 import struct
 from collections.abc import AsyncGenerator

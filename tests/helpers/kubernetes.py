@@ -3,8 +3,6 @@
 The tests of a process share the server, and each one has a `Namespace` of its own. No pod runs: a test reports their status.
 """
 
-from __future__ import annotations
-
 import json
 import secrets
 import ssl

@@ -1,7 +1,5 @@
 """Results of long runs, one JSON document per line. A run can stop after each line and continue later."""
 
-from __future__ import annotations
-
 import json
 import logging
 from collections.abc import Generator

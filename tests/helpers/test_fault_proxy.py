@@ -1,7 +1,5 @@
 """`FaultProxy`, which causes faults on real sockets: resets, and connections on which nothing arrives."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """The inspector across nodes and from clients: silent members, permissions, and actions."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The inspector of one node, on both event loops."""
 
-from __future__ import annotations
-
 import gc
 import weakref
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The metrics for Prometheus: their names, their labels, and the collector."""
 
-from __future__ import annotations
-
 import re
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`ActorSystem.report`: calls by outcome, their times, and the gauges that show incidents."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from contextlib import suppress

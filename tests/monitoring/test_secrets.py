@@ -1,7 +1,5 @@
 """The secrets of pydantic are masked for operators, also by readers that do not have the classes of the program."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 from contextlib import suppress
 from dataclasses import dataclass, field

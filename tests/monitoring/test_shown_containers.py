@@ -1,7 +1,5 @@
 """Operators see a state that is a dict, list, tuple or set in its usual form."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Traces of behaviours, and the envelope in which their context travels."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass

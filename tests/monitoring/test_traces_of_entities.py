@@ -1,7 +1,5 @@
 """Traces of entities with methods: on one node, in a cluster, and behind FastAPI."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """The real SDK of OpenTelemetry with an exporter in memory, and entities for the tests of traces."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass

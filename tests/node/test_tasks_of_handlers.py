@@ -1,7 +1,5 @@
 """L1: a handler runs in the task of its actor, and each ask is a checkpoint, for each kind of handler and of caller."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass

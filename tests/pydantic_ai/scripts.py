@@ -1,7 +1,5 @@
 """Models that follow a script, and a workflow that runs any agent."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, TypeAlias

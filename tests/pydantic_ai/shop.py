@@ -1,7 +1,5 @@
 """A support agent for the tests of approvals and deploys. It looks an order up, refunds it, and writes a mail."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 from typing import Any

@@ -3,8 +3,6 @@
 A recovery is a new node on a copy of the store, which was taken at a commit of the first run.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Sequence
 from contextlib import closing

@@ -1,7 +1,5 @@
 """A release changes an agent that has looked an order up, and waits for the approval of its refund."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager
 from types import new_class

@@ -1,7 +1,5 @@
 """The text of a response reaches readers while the request runs."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterable, AsyncIterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A real MCP server in another process."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The messages of an agent are values like any other: steps and entities take and return them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 import pytest

@@ -1,7 +1,5 @@
 """Runs of agents in workflows: tools, sync callbacks, histories, and the size of the journal."""
 
-from __future__ import annotations
-
 import ast
 import sqlite3
 import threading

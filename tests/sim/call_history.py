@@ -1,7 +1,5 @@
 """The history of `tests.sim.actors`: each call, run of a method, object and clean-up. Times are those of the simulation."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 from math import inf

@@ -5,8 +5,6 @@ Some instances are slow, some load for a while, and some are stopped in the midd
 `nox -s faults -- services` runs it.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter
 from collections.abc import AsyncIterator, Mapping

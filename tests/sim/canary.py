@@ -3,8 +3,6 @@
 It contains random tells and asks, sets of message classes, time-outs, failures, and a node that is killed and restarted.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Gives each numbered message its own carried value, and checks it at the receiver. It draws no random numbers."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Generator, Mapping
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The invariants of `tests.sim.actors` about clean-ups: they have time in a planned stop, and end soon on a downed node."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from math import inf

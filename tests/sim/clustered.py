@@ -1,7 +1,5 @@
 """Standard setup of simulated clusters: nodes that find each other by seed addresses, with every load and invariant."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from contextlib import nullcontext
 from itertools import combinations, product

@@ -4,8 +4,6 @@ Each crash waits until a shard's hand-off or a coordinator's take-over reaches a
 that report these steps, and crashes the node between two of them. If no hand-off occurs, it makes a node leave to cause one.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace

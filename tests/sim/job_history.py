@@ -1,7 +1,5 @@
 """The history of the store in `tests.sim.jobs`, which is read after each transaction. Times are those of the simulation."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field

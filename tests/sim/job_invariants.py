@@ -1,7 +1,5 @@
 """The invariants of workers, queues and schedules. They use the rows of the store and what the steps see, and no counter."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from datetime import datetime

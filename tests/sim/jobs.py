@@ -9,8 +9,6 @@ they touch no workflow until all that can end without them have ended.
 In every fifth plan, the only fault is a long one: a node loses the store, or its whole network. The others do its work.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress

@@ -5,8 +5,6 @@ set wrong and single links stall, so that a writer often lacks the last write. T
 (Lamport, "On Interprocess Communication", 1986). It uses the true times of the calls, which no node knows.
 """
 
-from __future__ import annotations
-
 import random
 from collections import defaultdict
 from collections.abc import Callable, Mapping

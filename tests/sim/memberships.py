@@ -1,7 +1,5 @@
 """Invariants of the membership: all nodes agree on the members, and no healthy node is suspected or removed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from itertools import combinations, permutations

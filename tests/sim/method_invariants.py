@@ -1,7 +1,5 @@
 """The invariants of entities with methods, E1 to E5. They compare what programs see with each commit of the store."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping

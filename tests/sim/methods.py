@@ -5,8 +5,6 @@
 The last host of a plan runs the client, so it has the same faults as the nodes. The runs are short and have many faults.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Iterator, Mapping

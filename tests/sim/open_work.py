@@ -1,7 +1,5 @@
 """Load and invariant for entities that have open work and ask each other, in plans without faults."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import AsyncGenerator, Mapping
 from contextlib import asynccontextmanager

@@ -7,8 +7,6 @@ other, and all of this work must finish (S2). Each finished seed is a line of JS
 output ends with the totals of all lines.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import sys

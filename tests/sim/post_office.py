@@ -5,8 +5,6 @@ them have no key. They are also the children of letters and parcels. No node ser
 Postcards are plain jobs without a queue or a limit.
 """
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from datetime import datetime

@@ -5,8 +5,6 @@
 Each node spawns a plain singleton, a singleton with a lease that stores events, and a projection of these events.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from math import inf

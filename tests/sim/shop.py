@@ -1,7 +1,5 @@
 """Messages, entities and helper functions of a small shop, for tests of clients, sharding and remote nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any, TypeVar

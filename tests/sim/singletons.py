@@ -1,7 +1,5 @@
 """Load and invariants for a singleton that all nodes send messages to."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import AsyncGenerator, Mapping
 from contextlib import asynccontextmanager

@@ -6,8 +6,6 @@ Without a store, both sides of a partition continue with some strategies. Half o
 Some time after the last fault, there has to be one cluster, in which every entity replies and no confirmed deposit is lost.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Cancels a scenario at each of its steps, and checks that no task or listener remains (L3)."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 import trio

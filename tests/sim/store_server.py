@@ -1,7 +1,5 @@
 """A simulated database server that each host reaches by a connection of its own, so that single hosts can lose it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final, Literal, NamedTuple, TypeAlias, TypeVar, get_args

@@ -6,8 +6,6 @@ Each plan has one split, and some usual faults before it. Most splits heal while
 until one side has to serve all entities. The last host of a plan runs the client, which reaches all sides.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import AsyncGenerator, Iterator, Mapping

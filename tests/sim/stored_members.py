@@ -6,8 +6,6 @@ The plans have the usual faults. In addition, some or all nodes lose the store, 
 is paused for more than a minute. The invariants read the tables after each change, so they depend on no check of a node.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter, deque
 from collections.abc import Iterator, Mapping

@@ -7,8 +7,6 @@ Each finished seed is a line of JSON in the results and is not run again. Every 
 same digest. In odd seeds, shards move in turn, as on a node with many actors. The output ends with the totals of all lines.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

@@ -1,7 +1,5 @@
 """Simulated durable entities: confirmed changes survive faults, and the simulation finds planted bugs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """Simulated clusters in which only the link between two members is broken."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from random import Random
 

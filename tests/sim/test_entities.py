@@ -1,7 +1,5 @@
 """Simulated clusters with entities (S1 to S5). `planned` and `swarm` run many more seeds."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.helpers.fault_plans.plan import Swarm

@@ -1,7 +1,5 @@
 """Invariants of simulated entities: two instances of an entity are found (S1), and each entity is asked (S3)."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -4,8 +4,6 @@ Each seed draws one or two nodes, and an order of faults. Between the faults, th
 In the end, all nodes crash, and a new node shows what the store has kept.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from itertools import count
 

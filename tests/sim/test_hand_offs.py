@@ -1,7 +1,5 @@
 """Crashes at a given step of a hand-off: when they take place, and which node crashes."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Queues and schedules in simulated clusters. The invariants of `tests.sim.job_invariants` judge each run."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

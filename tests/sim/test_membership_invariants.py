@@ -1,7 +1,5 @@
 """Invariants of the membership: each detects its violation, on nodes with given views and on simulated clusters."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Entities with methods in simulated clusters. The invariants of `tests.sim.method_invariants` judge each run."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.helpers.fault_plans.runner import run_plan

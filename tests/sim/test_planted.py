@@ -1,7 +1,5 @@
 """Planted bugs: the simulation finds each of them with its known seed and invariant."""
 
-from __future__ import annotations
-
 import pytest
 
 from casty_trio._cluster.membership import membership_view

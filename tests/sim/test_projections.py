@@ -1,7 +1,5 @@
 """Singletons, leases and projections under random faults (S8, D12), and planted bugs that the invariants have to find."""
 
-from __future__ import annotations
-
 import pytest
 
 from casty_trio._cluster.singletons.lease import LeaseHolder

@@ -1,7 +1,5 @@
 """Replies that cannot be sent to other nodes: the asker gets an error (L5)."""
 
-from __future__ import annotations
-
 from tests.helpers.fault_plans.faults import Leave
 from tests.helpers.fault_plans.plan import Plan
 from tests.helpers.fault_plans.runner import run_plan

@@ -1,7 +1,5 @@
 """Clients of a node that is restarted several times, with many seeds."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

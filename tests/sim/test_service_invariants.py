@@ -1,7 +1,5 @@
 """Invariants of service listings in simulated clusters (R1, R2): they hold under faults, and detect planted bugs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 from typing import Any

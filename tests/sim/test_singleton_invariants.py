@@ -1,7 +1,5 @@
 """Invariants of singletons in simulated clusters (S8): they hold under faults, and detect planted bugs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Simulated splits: random plans with long pauses end in one cluster."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import pytest

@@ -1,7 +1,5 @@
 """Partitions of simulated nodes with a store. The invariants of `tests.sim.store_splits` judge each run."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Membership through the store in simulated clusters. The invariants of `stored_members` judge each run."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

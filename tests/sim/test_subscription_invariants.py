@@ -1,7 +1,5 @@
 """Subscriptions in simulated clusters: none outlives its actor (L13)."""
 
-from __future__ import annotations
-
 import pytest
 
 from casty_trio._actors.services import local_receptionist

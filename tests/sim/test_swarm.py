@@ -1,7 +1,5 @@
 """The command that runs many seeds: continued runs, totals, and exit status."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

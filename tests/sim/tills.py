@@ -4,8 +4,6 @@ Each change has a label of its own, such as ``sale 7``. The number in the label 
 invariants can compute what the store has to contain.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 from typing import Final, Literal, Protocol

@@ -4,8 +4,6 @@ Each node runs the same actors, and addresses those of the other nodes by their 
 that are connected. It reports each action to the invariants before it takes place.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import asynccontextmanager, suppress

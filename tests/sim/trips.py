@@ -7,8 +7,6 @@ Each run of a step returns another string. So the invariants can tell which run 
 step starts after its commit, so its start confirms the observations that ``run`` had made before it called the step.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """The invariants of workflows, F1 to F11. They compare what the trips have seen with each other and with the store."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from math import inf

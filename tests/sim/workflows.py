@@ -5,8 +5,6 @@
 The faults are those of `tests.sim.methods`. In every fifth plan, nodes only leave and join.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace

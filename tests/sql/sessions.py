@@ -1,7 +1,5 @@
 """Transactions of all supported libraries behind one interface, for tests on asyncio."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator

@@ -1,7 +1,5 @@
 """How the commands for workflows get from the outbox to their runs (J10)."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 

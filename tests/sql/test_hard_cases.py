@@ -1,7 +1,5 @@
 """Situations in which work that starts from a transaction is known to be lost, doubled or stuck."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import AsyncIterator
 from contextlib import closing

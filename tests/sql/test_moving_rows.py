@@ -1,7 +1,5 @@
 """How stores and nodes turn the rows of the outbox into stored messages."""
 
-from __future__ import annotations
-
 import logging
 import sqlite3
 import subprocess

@@ -1,7 +1,5 @@
 """Checks whether a store for durable actors fulfils the contract of `StateStore`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

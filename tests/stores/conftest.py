@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import pytest
 
 from casty_trio._durable.engine.type_records import TypeRecords

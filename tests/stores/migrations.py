@@ -1,7 +1,5 @@
 """Migrations of later releases, for tests. A location is the path or the connection string of a store."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from typing import Any

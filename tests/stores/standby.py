@@ -1,7 +1,5 @@
 """Imitates a failover to an asynchronous standby."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable
 from contextlib import closing

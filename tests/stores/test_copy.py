@@ -1,7 +1,5 @@
 """``state copy`` between SQLite and PostgreSQL."""
 
-from __future__ import annotations
-
 import math
 import sqlite3
 import subprocess

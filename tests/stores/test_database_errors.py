@@ -1,7 +1,5 @@
 """Errors of real databases: only those about the data are refusals, and all others let the actors wait (D4, D5)."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Generator
 from contextlib import closing, contextmanager

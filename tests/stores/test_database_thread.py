@@ -1,7 +1,5 @@
 """The wait for the thread of a database: its time limit, and the turns in which the thread gets the GIL."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Iterator

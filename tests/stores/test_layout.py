@@ -1,7 +1,5 @@
 """The schema and the layout version of the tables, and `state migrate`."""
 
-from __future__ import annotations
-
 import fcntl
 import io
 import sqlite3

@@ -1,7 +1,5 @@
 """A database that the store shares with an application: schemas, grants, connection strings and passwords."""
 
-from __future__ import annotations
-
 import logging
 import socket
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The lifetime of a store in memory. A test suite may create thousands of them."""
 
-from __future__ import annotations
-
 import gc
 import weakref
 

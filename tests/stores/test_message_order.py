@@ -1,7 +1,5 @@
 """The order of stored timers and messages: after a downtime, after a failure, and after a jump of the clock (D7, D8)."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`PostgresStore` with unusual defaults, poolers, standbys, long transactions and paused nodes."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
 from contextlib import asynccontextmanager, closing, suppress

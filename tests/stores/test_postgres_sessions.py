@@ -1,7 +1,5 @@
 """`PostgresStore` when its prepared statements become invalid, or its replies come through a proxy."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 from collections.abc import Generator

@@ -1,7 +1,5 @@
 """An operator restores a backup of SQLite, or corrects the permissions of its files."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """The contract of `StateStore`, checked for all stores."""
 
-from __future__ import annotations
-
 import stat
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence

@@ -1,7 +1,5 @@
 """A store belongs to one system, and ``state rename`` gives it to another one."""
 
-from __future__ import annotations
-
 import math
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Simulated nodes that are connected by address, without a cluster."""
 
-from __future__ import annotations
-
 from math import inf
 
 from casty_trio import ClusteredActorSystem

@@ -1,7 +1,5 @@
 """Invented histories of a cluster, on which the invariants are checked."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any
 

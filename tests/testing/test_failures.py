@@ -1,7 +1,5 @@
 """`ActorFailures` and the pytest fixtures: a test fails if any actor fails."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Simulated hosts: crashes, pauses, restarts and wrong clocks, and their effects on other hosts."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext, suppress

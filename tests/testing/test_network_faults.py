@@ -1,7 +1,5 @@
 """Faults of the simulated network: broken connections, and periods in which nothing arrives."""
 
-from __future__ import annotations
-
 import anyio
 import pytest
 import trio

@@ -1,7 +1,5 @@
 """`TestProbe`: it returns received messages in order, and raises an `AssertionError` for wrong, missing and late ones."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The pytest fixtures with pytest-trio, the plugin of anyio and pytest-asyncio. Each of them runs `PROGRAM` once."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

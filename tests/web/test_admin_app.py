@@ -1,7 +1,5 @@
 """The admin app: probes, the JSON API, and who may use them."""
 
-from __future__ import annotations
-
 import re
 from contextlib import redirect_stderr
 from io import StringIO

@@ -271,7 +271,7 @@ async def test_stream_of_a_workflow_has_live_values_and_then_the_result(office: 
 
 async def test_no_live_value_follows_the_end(office: Office) -> None:
     class Flood:
-        def __aiter__(self) -> "Flood":
+        def __aiter__(self) -> Flood:
             return self
 
         async def __anext__(self) -> Said:

@@ -4,8 +4,6 @@ Parents start and cancel their children while these send messages to their paren
 transactions need the same rows and queues in opposite orders.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import uuid

@@ -1,7 +1,5 @@
 """Processes of nodes on a PostgreSQL server of their own, and the faults of both."""
 
-from __future__ import annotations
-
 import random
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A workflow whose `run` and steps call functions of the test, and a node that serves it."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field

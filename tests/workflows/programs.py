@@ -1,7 +1,5 @@
 """Generated workflows: a syntax tree, its interpreter, and strategies for programs and for deploys that change them."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Generator, Iterator, Sequence

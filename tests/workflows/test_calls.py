@@ -1,7 +1,5 @@
 """Calls between workflows and entities."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import anyio

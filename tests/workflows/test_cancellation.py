@@ -1,7 +1,5 @@
 """Cancelling a workflow, and its compensation."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

@@ -3,8 +3,6 @@
 Most examples run once with their inputs, and then again for each entry of the journal, with a ``cancel()`` after that entry.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from itertools import chain, count, repeat

@@ -1,7 +1,5 @@
 """Three processes on PostgreSQL run checkouts, while they are killed, the database restarts, and a release is rolled out."""
 
-from __future__ import annotations
-
 import json
 import random
 import re

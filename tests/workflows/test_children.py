@@ -1,7 +1,5 @@
 """Children: workflows that belong to their parent."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A clean-up in a saga is not cancelled, except by its own scopes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress

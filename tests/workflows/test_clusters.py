@@ -1,7 +1,5 @@
 """Workflows on several nodes and behind clients: moves and crashes."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from typing import Any

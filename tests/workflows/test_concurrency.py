@@ -1,7 +1,5 @@
 """The tools of anyio and asyncio in `run`: tasks, races, locks, queues and timeouts."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from contextlib import suppress

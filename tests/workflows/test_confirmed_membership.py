@@ -1,7 +1,5 @@
 """When a step has to wait for the store to confirm its node. Simulated clusters reach these cases only in rare seeds."""
 
-from __future__ import annotations
-
 from unittest.mock import AsyncMock, Mock
 
 import pytest

@@ -1,7 +1,5 @@
 """Paused workflows, and new code for running ones."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Four processes compete for the locks of PostgreSQL, which the simulator cannot see. Every other one uses PgBouncer."""
 
-from __future__ import annotations
-
 import os
 import random
 from collections import Counter

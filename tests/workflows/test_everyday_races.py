@@ -1,7 +1,5 @@
 """Ordinary programs that meet a cancellation, a restart or a deploy at an awkward moment."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import UTC, datetime, timedelta
 

@@ -1,7 +1,5 @@
 """Branches that run side by side."""
 
-from __future__ import annotations
-
 import anyio
 import pytest
 

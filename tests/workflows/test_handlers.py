@@ -1,7 +1,5 @@
 """``except`` and ``finally`` blocks are ordinary code, and the warnings about them (F6)."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

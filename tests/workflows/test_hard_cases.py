@@ -1,7 +1,5 @@
 """Cases that workflow engines often get wrong: tasks, cancellation, children, patches, steps, messages and reused ids."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging

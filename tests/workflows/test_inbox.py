@@ -1,7 +1,5 @@
 """No confirmed or committed message is lost, however long the inbox is (F4)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path

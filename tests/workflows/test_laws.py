@@ -1,7 +1,5 @@
 """Laws that hold for all generated workflows, inputs and deploys (F1, F4, F8)."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from itertools import chain, count, repeat

@@ -1,7 +1,5 @@
 """The parts of workflows on which adapters of libraries stand."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Rare combinations and values with which a workflow must neither stall nor take a wrong way."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from datetime import timedelta
 

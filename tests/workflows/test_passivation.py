@@ -1,7 +1,5 @@
 """Workflows that only wait leave the memory."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

@@ -1,7 +1,5 @@
 """``rate=`` of steps on one node."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """``rate=`` of steps on several simulated nodes, while the node that lends the permits fails."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from itertools import cycle, pairwise

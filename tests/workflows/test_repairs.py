@@ -1,7 +1,5 @@
 """Replays that compute other waits or arguments than the journal has, and their repair (F4, F8)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

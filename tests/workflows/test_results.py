@@ -1,7 +1,5 @@
 """Results, statuses, lists of workflows, and how long they are kept."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The calls of the store that one workflow needs. Each is a round trip to the database."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from functools import partial

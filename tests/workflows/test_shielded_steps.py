@@ -1,7 +1,5 @@
 """A shield protects only a step that has started."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import anyio

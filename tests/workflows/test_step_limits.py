@@ -1,7 +1,5 @@
 """``limit_per_node=`` of steps, and `WorkflowSettings.max_steps`."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """Workflows in a `TestSystem`, and in its fixture."""
 
-from __future__ import annotations
-
 import threading
 from dataclasses import dataclass, field
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """No exception of a call or an attempt ends a node (L8): a table of the places by the exceptions."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sys

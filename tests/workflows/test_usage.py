@@ -1,7 +1,5 @@
 """The counts that steps record, such as tokens."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

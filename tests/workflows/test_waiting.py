@@ -1,7 +1,5 @@
 """Sleeps, messages, and the values that a replay gets again."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """Actors with methods that several tests use."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 

@@ -20,7 +20,7 @@ def test_empty_collection_is_refused(name: str, empty: object) -> None:
 
 class Shared(Actor):
     items: ClassVar[list[str]] = []
-    quoted: "ClassVar[list[str]]" = []  # noqa: RUF012 - as with postponed annotations
+    quoted: "ClassVar[list[str]]" = []  # noqa: RUF012, UP037 - as with the future import
 
 
 class Overriding(Shared):

@@ -1,7 +1,5 @@
 """L15: a call that ``Task.cancel`` or ``asyncio.timeout`` ends has done nothing, in any turn of the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial

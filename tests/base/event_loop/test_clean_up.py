@@ -1,7 +1,5 @@
 """L19: on asyncio, cancelled code of the program may await its clean-up for three seconds."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncGenerator, Awaitable, Callable

@@ -1,7 +1,5 @@
 """L18: handlers await libraries for asyncio, and a node runs in a web server. The servers are real."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sys

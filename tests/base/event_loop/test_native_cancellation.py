@@ -1,7 +1,5 @@
 """L18: ``Task.cancel``, ``asyncio.timeout`` and the tasks of asyncio, around a system and in its handlers."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable

@@ -9,8 +9,6 @@ Clusters of fifty nodes take hours. Figures that are already in the results are 
 divided into several calls.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import random

@@ -4,8 +4,6 @@ Only the state machines run, on a virtual clock, and each message is delayed by 
 wrong suspicions without faults, the time until a crash is detected, and the suspicions of a node that was paused itself.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 from collections.abc import Iterator

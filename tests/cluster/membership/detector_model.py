@@ -5,8 +5,6 @@ may crash or pause. When it continues, it handles the queued messages before or 
 can be cut in each direction.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 import random

@@ -12,8 +12,6 @@ Inputs:
     > until TIME replying 20 30          runs due timers; these nodes reply to every ping after 0.1 seconds
 """
 
-from __future__ import annotations
-
 import heapq
 import random
 import sys

@@ -1,7 +1,5 @@
 """Clusters of `Gossip` state machines without Trio: a virtual clock delivers messages, and a seed fixes everything."""
 
-from __future__ import annotations
-
 import heapq
 import random
 from collections.abc import Callable, Iterable

@@ -7,8 +7,6 @@ Messages between two nodes keep their order, as on a connection, and after a par
 connected again. A node that restarts or was declared down returns as a new member.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections import deque

@@ -1,7 +1,5 @@
 """Clusters on simulated hosts, for tests that start nodes, cause faults, and check the views of the members."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import asynccontextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """The claim with which a node asks the seeds whether it may found a cluster."""
 
-from __future__ import annotations
-
 from casty_trio._base.interfaces.member import Member
 from casty_trio._cluster.membership.bootstrap import FIRST_SURVEY_INTERVAL, Bootstrap
 from casty_trio._cluster.membership.messages import Address, FoundingClaim, FoundingClaimReply, SendToAddress, SurveyReply

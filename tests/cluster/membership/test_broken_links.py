@@ -1,7 +1,5 @@
 """Which end of a broken link goes down, and what operators see."""
 
-from __future__ import annotations
-
 from random import Random
 
 import httpx

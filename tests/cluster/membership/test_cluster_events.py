@@ -1,7 +1,5 @@
 """Cluster events: new subscribers receive the current state first, then every change."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Clusters on simulated hosts: formation, crashes, partitions, pauses, and nodes that leave."""
 
-from __future__ import annotations
-
 import math
 from functools import partial
 from unittest.mock import patch

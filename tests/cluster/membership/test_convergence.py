@@ -1,7 +1,5 @@
 """Convergence of complete members on a virtual clock, after faults and in an idle cluster."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

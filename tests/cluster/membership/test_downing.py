@@ -1,7 +1,5 @@
 """Downing in whole clusters: strategies, the lease, and the end of downed nodes."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

@@ -1,7 +1,5 @@
 """`Gossip` state machines: how clusters form, grow, shrink and agree, with a virtual clock and without Trio."""
 
-from __future__ import annotations
-
 import math
 from typing import Literal
 

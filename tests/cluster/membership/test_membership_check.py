@@ -1,7 +1,5 @@
 """Membership checks: a node that was paused or cut off suspends its actors until enough members confirm its membership."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """Membership views: merging is commutative, associative and idempotent, and never restores old information (C1)."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from hypothesis import given, strategies as st

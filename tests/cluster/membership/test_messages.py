@@ -1,7 +1,5 @@
 """Encoding of membership messages: each can be decoded again, and malformed ones are refused."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from hypothesis import given, strategies as st

@@ -1,7 +1,5 @@
 """Clusters in which both sides of a partition have continued: they become one again, and their stored state stays usable."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from functools import partial

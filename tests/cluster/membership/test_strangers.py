@@ -1,7 +1,5 @@
 """Two deployments with the same name and secret stay apart when one gets an address of the other."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """Messages and behaviours for the tests of broadcasts."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A simulated cluster with a topic of prices, and a client that may follow it."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Barriers on simulated hosts: rounds, time-outs, cancellation and crashes."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from itertools import count

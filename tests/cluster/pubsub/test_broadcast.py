@@ -1,7 +1,5 @@
 """Broadcasted actors: one on every node, all reached by one ref."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, cast

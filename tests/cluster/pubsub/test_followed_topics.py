@@ -1,7 +1,5 @@
 """`ClusterClient.follow_topic`: a client gets the messages of a topic (P2, K7)."""
 
-from __future__ import annotations
-
 import gc
 from contextlib import AsyncExitStack
 

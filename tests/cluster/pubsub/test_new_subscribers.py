@@ -1,7 +1,5 @@
 """An actor that subscribes and then asks for the current value gets each later change (P1)."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

@@ -1,7 +1,5 @@
 """A follower gets a `Lagged` wherever it may have missed a message, and none otherwise (P2)."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """A node that may choose an actor avoids members to which it has never had a connection."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

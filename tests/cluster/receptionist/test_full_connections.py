@@ -1,7 +1,5 @@
 """Service updates for clients whose connections are full (R1)."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

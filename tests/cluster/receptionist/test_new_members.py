@@ -1,7 +1,5 @@
 """A node that has just joined has the services of the other members before its program uses them (R1)."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

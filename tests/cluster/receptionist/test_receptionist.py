@@ -1,7 +1,5 @@
 """The receptionist between nodes: services are found on every node (R1), and subscribers get ordered listings (R2)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """The replicated registry: all nodes agree in the end, even if messages are lost or late (R1)."""
 
-from __future__ import annotations
-
 import random
 from math import inf
 from typing import Any

@@ -1,7 +1,5 @@
 """Services for clients: listings, subscriptions and messages to services (R1, R2, K7)."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """The attacked node of `test_attacks`, in its own process. It prints its port and stops at the end of stdin."""
 
-from __future__ import annotations
-
 import logging
 import sys
 

@@ -1,7 +1,5 @@
 """A hostile peer in its own process, with plain sockets, for `test_attacks`: `attacker.py ATTACK PORT`."""
 
-from __future__ import annotations
-
 import random
 import resource
 import socket

@@ -1,7 +1,5 @@
 """Peers that break the protocol: raw streams to a node, before or after a handshake."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from weakref import WeakKeyDictionary

@@ -1,7 +1,5 @@
 """A node for a process of its own. The arguments are its port and its event loop. It prints the port on which it listens."""
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

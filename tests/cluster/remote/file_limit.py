@@ -1,7 +1,5 @@
 """A node that runs out of file descriptors while many connections are open. `test_listener` runs this program."""
 
-from __future__ import annotations
-
 import logging
 import math
 import resource

@@ -1,7 +1,5 @@
 """Nodes for tests of remote messages: functions that create them, their actors and their messages."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass

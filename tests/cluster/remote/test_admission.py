@@ -1,7 +1,5 @@
 """Admission of connections: limits for strangers and clients, quotas for requests, and the counters and logs of refusals."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable
 from dataclasses import fields, replace

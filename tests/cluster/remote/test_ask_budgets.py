@@ -1,7 +1,5 @@
 """Remaining time of an ask whose message is sent again (W4)."""
 
-from __future__ import annotations
-
 import pytest
 
 from casty_trio._wire.transport import messages

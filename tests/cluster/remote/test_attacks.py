@@ -1,7 +1,5 @@
 """Hostile peers over real sockets: the node still serves its clients, uses little memory and logs the reason (W2, W6)."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Dials that cross (W7): both nodes keep the same connection. See the table of `CrossingDials`."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 from itertools import product

@@ -1,7 +1,5 @@
 """Shutdown of a node that is connected to others: in order, by cancellation, and refs that are used afterwards (L3)."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Listener of a node: its addresses and ports, errors at the start, and shutdown with open connections."""
 
-from __future__ import annotations
-
 import math
 import socket
 from contextlib import AsyncExitStack, suppress

@@ -1,7 +1,5 @@
 """Misbehaving peers: a slow, silent or hostile peer loses its own connection, and other clients are still served."""
 
-from __future__ import annotations
-
 import math
 import struct
 from collections.abc import Awaitable, Callable

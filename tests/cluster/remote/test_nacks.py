@@ -1,7 +1,5 @@
 """Errors on the wire: an ask of another node fails with the same exception class as an ask on one node (K5, L5)."""
 
-from __future__ import annotations
-
 import pytest
 
 from casty_trio._base.errors import ShardCountError

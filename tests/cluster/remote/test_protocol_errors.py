@@ -1,7 +1,5 @@
 """A peer that breaks the protocol over a real socket: it receives the reason, and the node logs it once."""
 
-from __future__ import annotations
-
 import logging
 
 import pytest

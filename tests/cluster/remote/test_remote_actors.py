@@ -1,7 +1,5 @@
 """Messages to actors of other nodes: `tell`, `send`, and actor refs in messages."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Asks between nodes: replies, time-outs and errors (L5)."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Any

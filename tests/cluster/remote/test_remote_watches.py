@@ -1,7 +1,5 @@
 """Watches of actors on other nodes: one `Terminated`, after all messages of the actor (L6, L7)."""
 
-from __future__ import annotations
-
 import logging
 from typing import Any
 

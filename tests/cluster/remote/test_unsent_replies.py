@@ -1,7 +1,5 @@
 """Replies that cannot be sent: the ask fails immediately, with an error that names the cause (L5)."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """Addresses that a node no longer uses: it removes their tasks, messages and peers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import trio

@@ -1,7 +1,5 @@
 """A client keeps services, a pool, a group of subscribers, a singleton and entities busy, with default settings."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Iterable
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Load from clients that ask entities all the time, and the outcomes of these asks."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from typing import Any

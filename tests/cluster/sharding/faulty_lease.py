@@ -1,7 +1,5 @@
 """A lease in memory that can fail like a real one."""
 
-from __future__ import annotations
-
 import math
 
 import trio

@@ -1,7 +1,5 @@
 """Types of programs that run on one node, members of a cluster, and the coordinator of a sharded type."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Entities that record their starts, stops and messages."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A singleton that records its messages, and the nodes on which it runs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Clusters whose entities are remembered in a store that survives the nodes."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Collection, Iterable
 from contextlib import asynccontextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """Actors that save in each kind of clean-up, and the database that records their loads and saves."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from typing import Any, Final

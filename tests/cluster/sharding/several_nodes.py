@@ -1,7 +1,5 @@
 """Simulated clusters of carts, and records of what they handle."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any
 

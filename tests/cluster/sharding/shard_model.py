@@ -3,8 +3,6 @@
 Messages travel on FIFO links, and a seed decides the order of events.
 """
 
-from __future__ import annotations
-
 import random
 from collections import deque
 from dataclasses import dataclass, field

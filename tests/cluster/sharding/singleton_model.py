@@ -3,8 +3,6 @@
 Links keep the order of messages and may lose them. Members join, leave and crash.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass, field
 from random import Random

@@ -1,7 +1,5 @@
 """A store in memory that can fail like a real one."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 import trio

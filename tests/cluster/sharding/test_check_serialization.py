@@ -1,7 +1,5 @@
 """Messages within a node that are encoded and decoded on their way: `check_serialization=True` (W4)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Circular asks across nodes: they fail with an error that names the actors (L5)."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass

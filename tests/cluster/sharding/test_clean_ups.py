@@ -1,7 +1,5 @@
 """The time for the clean-ups of actors that move, or whose node is removed (S17, S18)."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

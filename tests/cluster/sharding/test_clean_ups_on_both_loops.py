@@ -1,7 +1,5 @@
 """The time for the clean-ups of sharded and singleton actors, on a single node (S17, S18)."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import AsyncIterable
 

@@ -1,7 +1,5 @@
 """Start of a cluster: after `wait_for`, no actor with state moves until a member joins, leaves or fails."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial

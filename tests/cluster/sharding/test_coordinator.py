@@ -1,7 +1,5 @@
 """`ShardCoordinator`: its decisions after each message and each change of the members."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

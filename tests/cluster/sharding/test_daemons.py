@@ -1,7 +1,5 @@
 """Daemons: a fixed number of workers, each of which runs on exactly one node without any message."""
 
-from __future__ import annotations
-
 import math
 import zlib
 from collections import Counter, deque

@@ -1,7 +1,5 @@
 """Nodes that spawn a type with different settings: the first settings win, and no entity runs twice (S5)."""
 
-from __future__ import annotations
-
 import random
 from contextlib import suppress
 from typing import Any

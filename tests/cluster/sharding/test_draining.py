@@ -1,7 +1,5 @@
 """Draining of a shard: its entities finish their current messages, and all others are returned."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from operator import itemgetter
 from typing import Any

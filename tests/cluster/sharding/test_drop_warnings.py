@@ -1,7 +1,5 @@
 """Two limits drop messages that their senders cannot notice, so the node warns (L4, S2)."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

@@ -1,7 +1,5 @@
 """Entities whose shards move between nodes: passivation, stop messages and fencing tokens."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """`extract_entity_id` and `extract_message`, which replace envelopes, and `ctx.entity_info`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Messages through nodes that have not spawned the type, and types that are refused for a time."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The last assignments of a coordinator whose node leaves reach all members."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

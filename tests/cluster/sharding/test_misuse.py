@@ -1,7 +1,5 @@
 """Misuse of sharded types, daemons and singletons: the error names the mistake and the solution."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 

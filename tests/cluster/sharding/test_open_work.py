@@ -1,7 +1,5 @@
 """Open work of entities: they finish it before they are passivated or move (S2, S7)."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Awaitable, Callable

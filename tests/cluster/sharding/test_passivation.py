@@ -1,7 +1,5 @@
 """Passivation of entities by request, idle time or limit; no message is lost (S7)."""
 
-from __future__ import annotations
-
 import gc
 import math
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Actors that are idle together stop in turn (S7). The tests lower the bound, so that a few actors count as many."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import pytest

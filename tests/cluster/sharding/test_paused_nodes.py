@@ -1,7 +1,5 @@
 """Entities on a paused node: they handle nothing until the node has confirmed that it is still a member."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Delays between repeated moves of the same shard."""
 
-from __future__ import annotations
-
 import math
 
 from hypothesis import given, strategies as st

@@ -1,7 +1,5 @@
 """State machines of regions and coordinators: encoding of their messages, cancelled moves, and other configurations."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Messages of entities whose move or node fails: they are handled or become dead letters, and asks end (S2, L4, L5)."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from functools import partial

@@ -1,7 +1,5 @@
 """Singletons, daemons, remembered entities and projections come back after a failure (S10)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import pairwise
 

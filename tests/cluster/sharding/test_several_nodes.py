@@ -1,7 +1,5 @@
 """Sharded types on several nodes: routing, moves, crashes and partitions (S1 to S5, C7, C8)."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

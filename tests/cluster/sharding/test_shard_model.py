@@ -1,7 +1,5 @@
 """State machines of sharding on random links (S1 to S4). Each seed is another order of events."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Mapping, Sequence
 

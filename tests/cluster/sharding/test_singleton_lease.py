@@ -1,7 +1,5 @@
 """Leases of singletons: an instance runs only while its node holds the lease (S13)."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Sharded types that are spawned: their names, message types, numbers of shards and events."""
 
-from __future__ import annotations
-
 import socket
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """A sharded actor with a subscription to a topic starts again on its next node (L13)."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager

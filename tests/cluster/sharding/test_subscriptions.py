@@ -1,7 +1,5 @@
 """Subscriptions of entities and singletons: they end with the running actor, and start no new one."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """L17: entities and singletons whose behaviour is a `Behaviors.task`."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Asks with ``watch=True``: they end when the actor that has handled the message ends without a reply (L5)."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable
 from functools import partial

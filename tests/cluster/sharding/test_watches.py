@@ -1,7 +1,5 @@
 """``ctx.watch`` of entities, singletons, broadcasts and actors of clients (L6)."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager

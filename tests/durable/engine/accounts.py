@@ -1,7 +1,5 @@
 """Durable bank accounts, and a store that fails on request, for the tests of persistence."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Literal, TypeAlias

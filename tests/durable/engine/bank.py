@@ -1,7 +1,5 @@
 """A simulated cluster of durable accounts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import anyio

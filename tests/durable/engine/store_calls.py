@@ -1,7 +1,5 @@
 """A record of the calls of a store."""
 
-from __future__ import annotations
-
 from casty_trio import ActorSystem
 from casty_trio._durable.engine.service import PersistenceService
 from casty_trio._durable.engine.store_calls import StoreCalls

@@ -1,7 +1,5 @@
 """Batched calls of the store."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import anyio

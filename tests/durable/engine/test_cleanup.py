@@ -1,7 +1,5 @@
 """Deletions leave nothing behind, and the nodes remove the rows that nobody needs (D14, D15)."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass

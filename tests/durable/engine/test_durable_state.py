@@ -1,7 +1,5 @@
 """`Behaviors.durable_state` in one system: commits, recovery, owners and unavailable stores."""
 
-from __future__ import annotations
-
 import gc
 from abc import ABC, abstractmethod
 from collections.abc import Coroutine

@@ -1,7 +1,5 @@
 """Timers of durable actors: each handler finds them as the earlier ones have left them, also before the commit."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, TypeAlias
 

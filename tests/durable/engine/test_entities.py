@@ -1,7 +1,5 @@
 """Durable entities in simulated clusters: moves and passivation."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import asynccontextmanager

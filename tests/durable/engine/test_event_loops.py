@@ -3,8 +3,6 @@
 Other files test these guarantees in more detail, but in the simulator, which runs only on Trio.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """`ActorSystem.persisted_events`: reads the stored events of all actors."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`Behaviors.event_sourced`, and the conversion of stored states and events to new versions of their classes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, make_dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """`ActorRef.tell` holds back the messages of durable actors for every kind of ref (D1)."""
 
-from __future__ import annotations
-
 import importlib
 import pkgutil
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Messages of durable actors: a failed handler sends none, however they are sent and wherever their recipients are (D1)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Asks of durable actors with an idempotency key (E3)."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial

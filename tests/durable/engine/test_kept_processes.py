@@ -3,8 +3,6 @@
 The variable ``KEPT_ACTORS`` sets the number of actors.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Late calls: a commit or a claim whose connection was lost may arrive later, and must not undo newer changes."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import anyio

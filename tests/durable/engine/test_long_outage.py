@@ -1,7 +1,5 @@
 """D5: in an outage of the store, messages start only a limited number of entities. The tests lower that to three."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 

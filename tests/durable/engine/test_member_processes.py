@@ -1,7 +1,5 @@
 """Five processes of ``python -m casty_trio node`` that know only their store, with the default settings."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

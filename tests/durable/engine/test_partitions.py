@@ -1,7 +1,5 @@
 """Calls of entities while the network is split, on nodes with a store."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import asynccontextmanager
 from itertools import combinations, count

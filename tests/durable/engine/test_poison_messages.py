@@ -1,7 +1,5 @@
 """Messages whose handlers end or block their node are set aside, and others are not blamed (D9)."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager

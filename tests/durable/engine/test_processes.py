@@ -3,8 +3,6 @@
 The nodes of each cluster run on Trio, asyncio and uvloop.
 """
 
-from __future__ import annotations
-
 import pytest
 import trio
 

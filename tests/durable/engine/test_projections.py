@@ -1,7 +1,5 @@
 """`Behaviors.projection`: a read model with a name and a stored position."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from typing import Any
 

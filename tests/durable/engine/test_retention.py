@@ -1,7 +1,5 @@
 """``event_retention``: the nodes delete old events."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import anyio

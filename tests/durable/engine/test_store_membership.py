@@ -1,7 +1,5 @@
 """Clusters whose nodes find each other in their store, which also decides who is down."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """Who can connect to a cluster with a store, and how its secret is changed while it runs."""
 
-from __future__ import annotations
-
 import logging
 from contextlib import AsyncExitStack
 from functools import partial

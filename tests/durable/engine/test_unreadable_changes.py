@@ -1,7 +1,5 @@
 """Unreadable changes: a change is refused if a restarted program could not read it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

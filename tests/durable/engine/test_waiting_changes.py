@@ -1,7 +1,5 @@
 """Waiting and refused changes: they do not affect other actors, and each actor keeps the order of its changes."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

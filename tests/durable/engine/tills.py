@@ -1,7 +1,5 @@
 """Event-sourced tills, and a read model of their sales."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Runs the releases of a program one after another in one process, as if each had its own."""
 
-from __future__ import annotations
-
 import sys
 import textwrap
 from collections.abc import AsyncIterator

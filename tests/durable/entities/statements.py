@@ -1,7 +1,5 @@
 """An entity that emits events, for the tests of ``history`` and ``follow``."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from typing import TypeVar

@@ -1,7 +1,5 @@
 """A tell or a timer whose method fails is tried again for about an hour, and holds back little else (D8)."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import anyio

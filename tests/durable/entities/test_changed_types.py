@@ -1,7 +1,5 @@
 """After a change of an annotation, a release reads each stored value as it was, or ends at its start (W16)."""
 
-from __future__ import annotations
-
 import textwrap
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """For any two annotations, a release reads the stored value as one of its new type, or ends at its start (W16)."""
 
-from __future__ import annotations
-
 import sys
 from typing import Any, get_args
 

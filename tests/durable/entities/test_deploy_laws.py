@@ -1,7 +1,5 @@
 """Each deploy reads the right values or is refused, and no deploy that the guides allow is refused."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 import pytest

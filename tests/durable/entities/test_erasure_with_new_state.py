@@ -1,7 +1,5 @@
 """A method that deletes its entity, and then assigns a new state (E6)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 import anyio

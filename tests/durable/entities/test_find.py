@@ -1,7 +1,5 @@
 """`find`, and the index that it uses (E5)."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass, field, make_dataclass

@@ -1,7 +1,5 @@
 """``follow`` in a simulated cluster, on nodes and clients."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Callable, Coroutine
 from contextlib import asynccontextmanager
 from functools import partial

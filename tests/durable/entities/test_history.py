@@ -1,7 +1,5 @@
 """``history`` and ``follow`` on one node."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any, TypedDict

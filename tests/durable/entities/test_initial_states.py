@@ -1,7 +1,5 @@
 """Each entity has an initial state of its own, and a method that only reads stores nothing (E6)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, make_dataclass
 from datetime import date
 from typing import Any

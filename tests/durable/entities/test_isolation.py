@@ -1,7 +1,5 @@
 """A method has its own context variables and cancel scopes, and may clean up when it is cancelled (E9)."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack, ExitStack, suppress
 from contextvars import ContextVar

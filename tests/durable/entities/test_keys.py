@@ -1,7 +1,5 @@
 """Nested calls (E2) and calls with an idempotency key (E3) take effect once."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass, field
 from datetime import timedelta

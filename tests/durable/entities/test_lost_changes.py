@@ -1,7 +1,5 @@
 """A change that neither the state nor the next call would have does not pass in silence (E7)."""
 
-from __future__ import annotations
-
 import logging
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Each mistake gets an error that says what to do, at ``serve`` or at the call."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The errors of a caller whose node has another release, or cannot send it a state."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any

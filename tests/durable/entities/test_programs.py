@@ -6,8 +6,6 @@ of the state. Releases also differ in their attributes, resources and caches. Th
 passivation, so they must not change what is stored.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator

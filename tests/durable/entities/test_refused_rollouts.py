@@ -1,7 +1,5 @@
 """The records of types in real stores, and a rollout of real processes that they stop."""
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """After a failure, the next attempt of a method neither doubles an effect nor builds on what is out of date (E2)."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field

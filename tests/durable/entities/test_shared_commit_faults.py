@@ -1,7 +1,5 @@
 """Calls that have run ahead of the store, when an earlier change is refused, is lost, or is large."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Tells, timers, events and the deletion of an entity."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta, timezone

@@ -1,7 +1,5 @@
 """`TestSystem` and its fixture. `tests/testing/test_pytest_plugin.py` runs the fixture with the other plugins of pytest."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The timeout of a call says where the message has waited: on its node, on another node, and on a client (L5)."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass

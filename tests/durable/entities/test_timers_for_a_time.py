@@ -1,7 +1,5 @@
 """A timer for a `datetime` fires at that time, whatever happens before its commit (D7)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Any

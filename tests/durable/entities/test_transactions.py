@@ -1,7 +1,5 @@
 """A method is a transaction (E1), and an entity runs one method at a time."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Entities and durable actors keep the stored fields that their release does not know (W12)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, make_dataclass, replace
 from typing import Any
 

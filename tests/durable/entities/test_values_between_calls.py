@@ -1,7 +1,5 @@
 """Defaults of parameters, resources and old states outlive a call. No change through them is lost or shared silently."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 

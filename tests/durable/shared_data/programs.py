@@ -1,7 +1,5 @@
 """Ways to run a program with shared data on simulated nodes and clients."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any

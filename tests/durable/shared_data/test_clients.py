@@ -1,7 +1,5 @@
 """Shared data of clients: they read, change and follow values through their contact."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import anyio

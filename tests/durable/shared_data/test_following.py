@@ -1,7 +1,5 @@
 """Large sets and maps: a follower pays for the changes, and not for the size of the value (V6)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from operator import and_, or_, sub, xor
 from typing import Any

@@ -1,7 +1,5 @@
 """One name that is used for several kinds or classes: the change is refused at its sender, or it harms nobody (V5)."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from itertools import permutations

@@ -1,7 +1,5 @@
 """A node loads the shared values before it writes them, and notices that the store has lost commits (V4)."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 import anyio

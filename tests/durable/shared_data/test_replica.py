@@ -1,7 +1,5 @@
 """Replicas of shared values: they become equal in spite of lost messages, and no change is lost."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter, defaultdict, deque
 from typing import Any

@@ -1,7 +1,5 @@
 """What a program sees of a shared value: its name, its changes, and its content without the items that it cannot use."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

@@ -9,8 +9,6 @@ To add a kind of fault, write a subclass of `Step` here. If random plans should 
 bugs in tests/sim/planted.py, with ``nox -s faults -- planted``.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass, replace

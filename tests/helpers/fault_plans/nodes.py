@@ -4,8 +4,6 @@
 is started again after a delay, as a process manager would do. Other errors fail the run.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Iterable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass

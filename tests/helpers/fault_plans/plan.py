@@ -4,8 +4,6 @@
 combination of faults, not only in their times.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass

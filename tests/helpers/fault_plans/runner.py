@@ -4,8 +4,6 @@ A run has three phases. First, the faults take place. Then all faults are healed
 Finally, all nodes leave, and no task or connection may remain.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Iterable
 from contextlib import asynccontextmanager

@@ -3,8 +3,6 @@
 It removes faults first, then unusual settings, nodes and time. Each attempt is a whole run, so their number is limited.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import fields, replace
 from itertools import count

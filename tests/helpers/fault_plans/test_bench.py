@@ -1,7 +1,5 @@
 """The bench and its observer: plans, reports of failures, and each invariant, which must detect its violation."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Plans of simulated faults: how they are drawn, the effect of each step, and how a failing plan is shrunk."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import fields
 from math import inf

@@ -1,7 +1,5 @@
 """The errors and warnings about a sharded `Actor` point to their real cause."""
 
-from __future__ import annotations
-
 import logging
 from contextlib import suppress
 from dataclasses import dataclass

@@ -62,7 +62,7 @@ class Room(Actor):
     async def follow_ahead(self) -> AsyncIterator[list[str]]:
         yield self._players
 
-    async def own_ref(self) -> "ActorRef[Call[Room]]":
+    async def own_ref(self) -> ActorRef[Call[Room]]:
         return self.ref
 
     async def mistyped(self) -> list[int]:

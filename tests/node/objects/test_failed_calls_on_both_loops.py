@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]
 each_kind = pytest.mark.parametrize("kind", ["awaited", "told", "timer", "adapter", "reentrant", "stream"])
 each_place = pytest.mark.parametrize("place", ["alone", "pool", "service", "singleton", "sharded"])
 
-SENSORS: "ServiceKey[Call[Sensor]]" = ServiceKey("sensors")
+SENSORS: ServiceKey[Call[Sensor]] = ServiceKey("sensors")
 
 
 class Sensor(Actor):

@@ -31,7 +31,7 @@ PLACES = ["actor", "child", "pool", "service", "singleton", "sharded"]
 CALLERS = ["its node", "another node", "client", "sync client"]
 MAILBOX = Mailbox(2)
 RESTART = OneForOneStrategy()
-COUNTERS: "ServiceKey[Call[Gated]]" = ServiceKey("counters")
+COUNTERS: ServiceKey[Call[Gated]] = ServiceKey("counters")
 
 
 class Gated(Counter):

@@ -1,7 +1,5 @@
 """Work that a sharded actor has accepted, and that ends with a call of a singleton. A stop of all nodes must finish it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from itertools import count

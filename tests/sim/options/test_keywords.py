@@ -1,7 +1,5 @@
 """The simulation draws each keyword of the kinds of actors, or this file has the reason why it need not."""
 
-from __future__ import annotations
-
 import inspect
 import random
 import re

@@ -7,8 +7,6 @@ on both sides of the network, and each only when it starts. So the counts do not
 often a coroutine is resumed.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

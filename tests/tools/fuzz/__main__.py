@@ -4,8 +4,6 @@ Each target runs in its own process, because libFuzzer ends its process. The las
 the harmful inputs. When you fix the bug, add the input to the corpus, as a line in hexadecimal.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import subprocess

@@ -6,8 +6,6 @@ stands for any expression. As the only item of a list, for example of arguments 
 SQL is in constants, so a change can also name a constant. Then its text is compared.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

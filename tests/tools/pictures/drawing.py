@@ -53,7 +53,7 @@ class Box:
     height: float
 
     @classmethod
-    def between(cls, left: float, top: float, right: float, bottom: float) -> "Box":
+    def between(cls, left: float, top: float, right: float, bottom: float) -> Box:
         return cls((left + right) / 2, (top + bottom) / 2, right - left, bottom - top)
 
     def top(self, shift: float = 0) -> Point:

@@ -3,8 +3,6 @@
 python -m tests.tools.soak --minutes 60 --deploy-minutes 10
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

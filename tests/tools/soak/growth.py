@@ -5,8 +5,6 @@ of the first third by more than an allowance. So a peak during a deploy or on a 
 Each process is judged by itself, because a deploy would hide its leaks.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from statistics import quantiles

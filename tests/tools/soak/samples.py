@@ -1,7 +1,5 @@
 """Measures processes and tables. Each process appends its own samples to one file, as lines of JSON."""
 
-from __future__ import annotations
-
 import gc
 import sys
 import time

@@ -1,7 +1,5 @@
 """An Azure table service for the tests: Azurite, which is installed with npm."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from collections.abc import Generator

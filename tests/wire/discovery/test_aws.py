@@ -1,7 +1,5 @@
 """Discovery of EC2 instances and ECS tasks with a server of moto, which implements these APIs; on Trio and asyncio."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncGenerator, Generator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Discovery by a table of Azure Storage, which Azurite serves; on Trio and asyncio."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Cluster formation with a discovery only: the nodes form one cluster, even if early look-ups fail or miss nodes."""
 
-from __future__ import annotations
-
 import random
 import re
 from typing import Any

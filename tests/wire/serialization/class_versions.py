@@ -1,7 +1,5 @@
 """Versions of one class of messages."""
 
-from __future__ import annotations
-
 from dataclasses import make_dataclass
 from typing import Any
 

@@ -188,7 +188,7 @@ class IntBox(Crate[int]):
 
 @dataclass(frozen=True)
 class Generics:
-    numbers: "Box[int]"
+    numbers: Box[int]
     names: Box[list[str]]
     free: Box[Any]
     choice: Box[Simple | Attrs]
@@ -231,25 +231,25 @@ class Abstract:
 @dataclass(frozen=True)
 class Tree:
     value: int
-    children: "list[Tree]" = field(default_factory=list)
+    children: list[Tree] = field(default_factory=list)
 
 
 @dataclass(frozen=True)
 class AnyTree:
     value: Any
-    left: Optional["AnyTree"] = None
-    right: Optional["AnyTree"] = None
+    left: Optional["AnyTree"] = None  # noqa: UP037 - quotes inside of a type
+    right: Optional["AnyTree"] = None  # noqa: UP037 - quotes inside of a type
 
 
 @dataclass(frozen=True)
 class Add:
-    left: "Expression"
-    right: "Expression"
+    left: Expression
+    right: Expression
 
 
 @dataclass(frozen=True)
 class Negate:
-    inner: "Expression"
+    inner: Expression
 
 
 Expression = Add | Negate | int

@@ -1,7 +1,5 @@
 """Values have a limited depth, and take linear time, on each path through the codec (W9)."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -19,7 +19,7 @@ class Label:
 
 @dataclass
 class Tree:
-    children: "list[Tree]"
+    children: list[Tree]
     label: Label
 
 

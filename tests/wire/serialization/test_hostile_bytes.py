@@ -301,7 +301,7 @@ def test_many_keys_with_the_same_hash_are_refused(name: str) -> None:
 @dataclass(frozen=True)
 class Everything:
     anything: Any = None
-    several: tuple["Simple | Everything", ...] = ()
+    several: tuple[Simple | Everything, ...] = ()
     ref: ActorRef[int] | None = None
 
 
@@ -313,7 +313,7 @@ class RefOnly:
 
 class RefRow(NamedTuple):
     ref: ActorRef[int]
-    rest: "RefRow | None" = None
+    rest: RefRow | None = None
 
 
 class RefArray(msgspec.Struct, array_like=True, tag="array"):

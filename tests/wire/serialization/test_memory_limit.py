@@ -1,7 +1,5 @@
 """The limits of connections and mailboxes hold for the decoded memory of one message (W11)."""
 
-from __future__ import annotations
-
 import tracemalloc
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field

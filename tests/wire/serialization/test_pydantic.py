@@ -135,7 +135,7 @@ class Dog(BaseModel):
 
 class Owner(BaseModel):
     pet: Annotated[Cat | Dog, Field(discriminator="kind")]
-    friend: "Owner | Later | None" = None
+    friend: Owner | Later | None = None
 
 
 class Later(BaseModel):
@@ -333,7 +333,7 @@ def test_incomplete_model_and_init_var_are_refused_at_registration() -> None:
         seed: InitVar[int]
 
     class Broken(BaseModel):
-        part: "Missing"  # type: ignore[name-defined]  # noqa: F821
+        part: Missing  # type: ignore[name-defined]  # noqa: F821
 
     with pytest.raises(UnsupportedTypeError, match=r"Broken cannot be resolved \(Missing\)"):
         Codec([Broken])

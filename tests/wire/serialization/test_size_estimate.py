@@ -1,7 +1,5 @@
 """The estimate of the memory of a message."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Typed dicts as messages, states and events, and in their fields (W10)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any, Literal, NotRequired, Required, TypedDict

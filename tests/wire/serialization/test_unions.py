@@ -110,7 +110,7 @@ class RefOr:
 @dataclass(frozen=True)
 class Target:
     ref: ActorRef[int]
-    rest: "tuple[Target | int, ...]" = ()
+    rest: tuple[Target | int, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -121,7 +121,7 @@ class Scores:
 class Step(NamedTuple):
     actor: ActorRef[int]
     text: str
-    following: "Step | None" = None
+    following: Step | None = None
 
 
 class Route(msgspec.Struct, array_like=True, tag=True):

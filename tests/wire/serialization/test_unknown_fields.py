@@ -1,7 +1,5 @@
 """A release keeps the stored fields that it does not know, or refuses the change."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import make_dataclass
 from datetime import datetime

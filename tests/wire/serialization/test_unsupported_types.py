@@ -68,12 +68,12 @@ class Needs:
 
 @dataclass
 class OnlyForCheckers:
-    share: "Fraction"
+    share: "Fraction"  # noqa: UP037 - as with the future import
 
 
 @dataclass
 class Misspelt:
-    n: "itn"  # type: ignore[name-defined]  # noqa: F821 - on purpose
+    n: itn  # type: ignore[name-defined]  # noqa: F821 - on purpose
 
 
 @attrs.define

@@ -1,7 +1,5 @@
 """Changes of a message class that old and new nodes accept from each other, as compatible-changes.md promises."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, make_dataclass
 from enum import Enum

@@ -1,7 +1,5 @@
 """Certificate authorities, certificates and TLS configs for tests, valid and invalid ones."""
 
-from __future__ import annotations
-
 import ssl
 from datetime import UTC, datetime, timedelta
 from pathlib import Path

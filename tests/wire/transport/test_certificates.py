@@ -1,7 +1,5 @@
 """`tls.Config`: errors for unusable files, and certificates that change while they are in use."""
 
-from __future__ import annotations
-
 import logging
 import os
 import traceback

@@ -1,7 +1,5 @@
 """Keep-alive of a link: PINGs to a silent peer, and the end of the link if it does not reply."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """Admission with TLS over real sockets: the peers connect, or both get an error code before the deadline (W3)."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from functools import partial

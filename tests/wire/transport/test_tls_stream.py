@@ -1,7 +1,5 @@
 """TLS stream: data in pieces of any size, and the end of the stream."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress

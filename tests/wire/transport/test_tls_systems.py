@@ -1,7 +1,5 @@
 """Nodes and clients with certificates, on Trio and asyncio, over real and simulated connections."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """How the calls of workflow handles reach the store, and how hints wake workers and callers."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import asynccontextmanager

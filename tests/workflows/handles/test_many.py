@@ -1,7 +1,5 @@
 """Batches, unique starts, retries, and searches over all workflows."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A job behaves the same with and without its fast path. Two simulations with one seed have to agree in each byte."""
 
-from __future__ import annotations
-
 import sys
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """A job waits in the store, whichever limit holds it up. So each control of a queue works with each bottleneck."""
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from collections.abc import AsyncGenerator

@@ -1,7 +1,5 @@
 """Queues, schedules and the outbox in the inspector, the metrics, the problems, the dashboard and the JSON API."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager

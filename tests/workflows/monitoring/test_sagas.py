@@ -1,7 +1,5 @@
 """Compensations and warnings in the inspector, in ``inspect`` and on the dashboard."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 

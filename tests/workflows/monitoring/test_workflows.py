@@ -1,7 +1,5 @@
 """Workflows in the inspector, the metrics, the traces and the dashboard."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """Situations in which job queues tend to fail: delays, cancellations, deploys, downtimes, and clients."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import timedelta
 

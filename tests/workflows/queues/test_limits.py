@@ -1,7 +1,5 @@
 """The limits of a queue, its order, and changes while it runs."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any

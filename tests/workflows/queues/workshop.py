@@ -1,7 +1,5 @@
 """Workflows in queues that run until the test lets them end."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field

@@ -32,7 +32,7 @@ class Calls:
     planned: list[datetime | None] = field(default_factory=list[datetime | None])
     notes: list[str] = field(default_factory=list[str])
     ids: list[str] = field(default_factory=list[str])
-    action: Callable[["Sweeper"], Awaitable[object]] | None = None
+    action: Callable[[Sweeper], Awaitable[object]] | None = None
 
 
 class Sweeper(Entity[int], timeout=0.2):

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import pytest
 
 from tests.workflows.store.rows import shared_database

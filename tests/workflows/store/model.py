@@ -4,8 +4,6 @@ The model predicts all verdicts and rows. It does not predict a take, because th
 checks that each taken run was allowed to go next, and that none is left.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from dataclasses import dataclass, field

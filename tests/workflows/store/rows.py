@@ -1,7 +1,5 @@
 """Short forms of the records of a `RunStore`, and stores with members."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from functools import cache

@@ -1,7 +1,5 @@
 """Takes and reads end at a budget of bytes, and periodic counts at a number of runs."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """The rules of `RunStore` that the model leaves out, for both databases."""
 
-from __future__ import annotations
-
 import math
 import sqlite3
 from collections.abc import AsyncIterator

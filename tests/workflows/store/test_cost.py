@@ -1,7 +1,5 @@
 """The work of a call does not grow with the rows that it does not concern."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import LiteralString

@@ -1,7 +1,5 @@
 """Both databases follow one model through random histories."""
 
-from __future__ import annotations
-
 import math
 from random import Random
 

@@ -1,7 +1,5 @@
 """The statements with which PostgreSQL handles a single run have the same effects as its functions."""
 
-from __future__ import annotations
-
 import math
 from contextlib import nullcontext
 from functools import partial

@@ -1,7 +1,5 @@
 """Concurrent transactions on the runs in PostgreSQL."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import AsyncGenerator

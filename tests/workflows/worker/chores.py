@@ -1,7 +1,5 @@
 """Workflows whose steps record where and when they run, and simulated nodes that serve them."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass

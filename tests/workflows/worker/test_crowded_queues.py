@@ -1,7 +1,5 @@
 """Backlogs, retries and cancellations neither starve a job nor break a limit."""
 
-from __future__ import annotations
-
 import threading
 
 import anyio

@@ -1,7 +1,5 @@
 """The failures of workflows in the log, in Sentry and in `info`."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Threads cannot be interrupted, so a node works around them. The tests run in real time."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager

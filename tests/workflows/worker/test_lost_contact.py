@@ -1,7 +1,5 @@
 """Nodes that keep running, but lose the store, the other members, or both."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Nodes that crash, are suspended, or have a wrong clock."""
 
-from __future__ import annotations
-
 import re
 from itertools import pairwise
 

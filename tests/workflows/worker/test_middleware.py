@@ -1,7 +1,5 @@
 """Context managers around attempts, and the values that starts carry to them."""
 
-from __future__ import annotations
-
 import sqlite3
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator

@@ -1,7 +1,5 @@
 """Large and damaged rows hold up no other workflow."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import LiteralString

@@ -1,7 +1,5 @@
 """`result()` of a workflow that one node has paused, and another one may continue (F7)."""
 
-from __future__ import annotations
-
 import anyio
 import pytest
 

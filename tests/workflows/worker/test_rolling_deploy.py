@@ -1,7 +1,5 @@
 """Real processes get signals while their steps run."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

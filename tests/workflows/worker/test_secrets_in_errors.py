@@ -1,7 +1,5 @@
 """Errors of steps and jobs that repeat the secrets of their arguments (M4)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from urllib.parse import urlencode
 

@@ -1,7 +1,5 @@
 """A node that stops lets its running steps finish."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import anyio

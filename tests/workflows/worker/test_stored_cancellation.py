@@ -1,7 +1,5 @@
 """A cancellation counts from the moment at which it is stored, however late the worker reads it."""
 
-from __future__ import annotations
-
 import anyio
 import pytest
 

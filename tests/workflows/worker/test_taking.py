@@ -1,7 +1,5 @@
 """Free nodes take the work that they can do."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import anyio

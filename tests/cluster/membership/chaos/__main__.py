@@ -6,8 +6,6 @@ Each step adds a line of JSON to the results. A run continues after the last rou
 lines, so a long run can be divided into several short ones.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

@@ -1,7 +1,5 @@
 """Starts cluster members in their own processes, with optional proxies between them, and collects their reports."""
 
-from __future__ import annotations
-
 import json
 import math
 import signal

@@ -1,7 +1,5 @@
 """Rounds of a chaos test: each forms clusters in every way, and applies every fault to the last one."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Coroutine
 from random import Random
 from typing import Any, Final, TypeAlias

@@ -1,7 +1,5 @@
 """Steps of a chaos test: each applies a fault to a cluster of processes, and checks the result. Figures are in seconds."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Summarises the steps of chaos tests: counts, median and worst figures, and a table."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from statistics import median
 from typing import Any, Final

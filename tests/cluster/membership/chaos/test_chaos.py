@@ -1,7 +1,5 @@
 """Short chaos tests: clusters of real processes are formed in six ways, killed, stopped and cut in two."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 

@@ -1,7 +1,5 @@
 """Results of chaos tests: counting and resuming, without starting processes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -7,8 +7,6 @@ node that is not the coordinator, and a crash of the coordinator. Each step adds
 run continues after the last round in that file, and the summary at the end covers all lines.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import sys

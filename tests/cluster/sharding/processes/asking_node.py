@@ -1,7 +1,5 @@
 """A member without entities that asks the entities of all other nodes, and measures the times of their replies."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import AsyncGenerator, Collection, Iterable, Mapping

@@ -1,7 +1,5 @@
 """A member that hosts entities in a process of its own; see `tests.cluster.membership.chaos.child`."""
 
-from __future__ import annotations
-
 from casty_trio import Behaviors, ClusteredActorSystem
 from tests.cluster.membership.chaos.child import Child
 from tests.cluster.sharding.processes.items import NUM_SHARDS, ROLE, SHARD_TYPE, item

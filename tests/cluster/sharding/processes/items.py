@@ -3,8 +3,6 @@
 All processes must import them from this module, because its name is part of the names of the message classes.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from casty_trio import ActorContext, ActorRef, Behavior, Behaviors

@@ -1,7 +1,5 @@
 """A node that spawns its type two seconds after its start, and leaves on SIGTERM."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import dataclass
 from functools import partial

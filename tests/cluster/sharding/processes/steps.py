@@ -1,7 +1,5 @@
 """Restarts and crashes of nodes with entities. Each step checks its limits and returns its measurements."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import partial

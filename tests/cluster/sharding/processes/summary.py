@@ -1,7 +1,5 @@
 """The summary of many steps, as sentences and as a table."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Rolling restart of real processes that spawn their type some time after they start."""
 
-from __future__ import annotations
-
 import sys
 from subprocess import PIPE, Popen
 

@@ -1,7 +1,5 @@
 """A short rolling restart and a crash on three real processes under load."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.cluster.membership.chaos.processes import processes

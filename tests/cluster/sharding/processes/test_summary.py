@@ -1,7 +1,5 @@
 """Summary of restarts and crashes. No process is started."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

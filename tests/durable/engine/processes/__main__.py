@@ -3,8 +3,6 @@
 python -m tests.durable.engine.processes --store postgres --minutes 10
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import sys

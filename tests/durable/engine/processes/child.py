@@ -1,7 +1,5 @@
 """A node with durable entities in a separate process; see `tests.cluster.membership.chaos.child`."""
 
-from __future__ import annotations
-
 from casty_trio import Behaviors, ClusteredActorSystem
 from tests.cluster.membership.chaos.child import Child, make
 from tests.durable.engine.processes.deposits import KINDS, NUM_SHARDS

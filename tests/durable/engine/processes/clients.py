@@ -1,7 +1,5 @@
 """Clients that change entities, remember the confirmed changes, and check at the end that all of them are stored."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator
 from contextlib import AsyncExitStack, asynccontextmanager
 from itertools import count

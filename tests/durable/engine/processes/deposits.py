@@ -1,7 +1,5 @@
 """Entities that keep the number of each deposit, as a state and as events."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, TypeAlias

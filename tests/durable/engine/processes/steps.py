@@ -1,7 +1,5 @@
 """Faults of nodes and stores, which are caused one after the other while clients change entities."""
 
-from __future__ import annotations
-
 import signal
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Generator, Sequence

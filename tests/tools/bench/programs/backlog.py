@@ -10,8 +10,6 @@ Starts would take too long, so a node stores one workflow, and SQL copies its ro
 first of these copies, and each has to return its own id.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

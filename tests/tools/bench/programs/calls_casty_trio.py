@@ -3,8 +3,6 @@
 python -m tests.tools.bench.programs.calls_casty_trio {sqlite,postgres}
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 python -m tests.tools.bench.programs.client
 """
 
-from __future__ import annotations
-
 from casty_trio import ActorRef, ClusterClient, ShardEnvelope
 from tests.tools.bench.programs.counting import NUM_SHARDS, SHARD_TYPE, SYSTEM, Add, Get, Message
 from tests.tools.bench.programs.measuring import Result, print_result, run

@@ -6,8 +6,6 @@ The nodes have default settings, three seeds, no store and no actors. The last o
 vanishes. Bytes are those that the nodes write to their connections, without TLS, divided by the number of nodes.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 from collections.abc import AsyncGenerator

@@ -6,8 +6,6 @@ All nodes start together, and an actor starts in each shard. Then the youngest f
 the oldest node keeps calling all actors. The program fails if a call does. Bytes are those of the encoded messages.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 from collections.abc import Iterator

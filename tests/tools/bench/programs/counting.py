@@ -1,7 +1,5 @@
 """The counter of the remote programs, and its messages. Both processes import this module, so the types have one name."""
 
-from __future__ import annotations
-
 import msgspec
 
 from casty_trio import ActorContext, ActorRef, Behavior, Behaviors

@@ -3,8 +3,6 @@
 python -m tests.tools.bench.programs.crowd [CLIENTS]
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

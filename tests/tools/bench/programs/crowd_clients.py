@@ -7,8 +7,6 @@ every second, each at another moment, and the process prints the duration of eac
 ends.
 """
 
-from __future__ import annotations
-
 import gc
 import json
 import random

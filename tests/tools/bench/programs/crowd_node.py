@@ -3,8 +3,6 @@
 python -m tests.tools.bench.programs.crowd_node
 """
 
-from __future__ import annotations
-
 import os
 import resource
 

@@ -3,8 +3,6 @@
 python -m tests.tools.bench.programs.find sqlite|postgres [ENTITIES]
 """
 
-from __future__ import annotations
-
 import statistics
 import sys
 import tempfile

@@ -16,8 +16,6 @@ With ``--kind``, each actor has a task that sleeps, or a resource whose clean-up
 ``kib_per_actor`` is resident memory, which needs Linux. ``objects_per_actor`` counts what the garbage collector visits.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import random

@@ -1,7 +1,5 @@
 """The two nodes of `large_leave`. They print lines of JSON, and wait for empty lines from its client."""
 
-from __future__ import annotations
-
 import gc
 import json
 import sys

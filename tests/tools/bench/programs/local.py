@@ -3,8 +3,6 @@
 python -m tests.tools.bench.programs.local {messages,actors} {plain,async}
 """
 
-from __future__ import annotations
-
 import gc
 import sys
 from collections.abc import Callable

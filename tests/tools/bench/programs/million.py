@@ -16,8 +16,6 @@ Each phase prints a line. The exit code is 1 if a check has failed.
 | longest_gc_s | the longest full garbage collection that a node has reported |
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import signal

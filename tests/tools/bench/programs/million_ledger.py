@@ -1,7 +1,5 @@
 """The client's record of each actor in `million`."""
 
-from __future__ import annotations
-
 from array import array
 from collections import Counter
 

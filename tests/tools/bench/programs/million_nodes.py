@@ -1,7 +1,5 @@
 """The nodes of `million`: the code that runs in them, and their processes. Each node writes its status into a file."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import subprocess

@@ -5,8 +5,6 @@ python -m tests.tools.bench.programs.mixed_load {sqlite,postgres} {idle,actor,ac
 It needs idle cores: other programs interrupt the node's event loop, and so hide the starvation of its threads.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import sys
 import time

@@ -6,8 +6,6 @@ Each variant has a node and a client of its own, and they take turns. The SDK of
 none.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from contextlib import AsyncExitStack, ExitStack

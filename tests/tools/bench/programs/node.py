@@ -3,8 +3,6 @@
 python -m tests.tools.bench.programs.node
 """
 
-from __future__ import annotations
-
 import anyio
 
 from casty_trio import Behaviors, ClusteredActorSystem

@@ -7,8 +7,6 @@ Only ``remembered_starts_per_s`` needs an idle machine: the other times are proc
 The node may warn that the collection has blocked it.
 """
 
-from __future__ import annotations
-
 import gc
 import time
 

@@ -3,8 +3,6 @@
 python -m tests.tools.bench.programs.passivation [ENTITIES [LIMIT]]
 """
 
-from __future__ import annotations
-
 import gc
 import sys
 import time

@@ -1,7 +1,5 @@
 """Asks and tells to counters in another process."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 

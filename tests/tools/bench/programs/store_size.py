@@ -5,8 +5,6 @@ python -m tests.tools.bench.programs.store_size
 Sizes include indexes. They are taken after ``VACUUM FULL``, so they do not depend on the speed of the machine.
 """
 
-from __future__ import annotations
-
 import gc
 import uuid
 from collections.abc import Awaitable, Callable

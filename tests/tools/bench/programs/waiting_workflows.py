@@ -6,8 +6,6 @@ One process starts them. A second one takes its place, and wakes one of a hundre
 stay in memory. Python seldom returns memory to the operating system, so the number of its allocated blocks decides.
 """
 
-from __future__ import annotations
-
 import gc
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 python -m tests.tools.bench.programs.workflows {sqlite,postgres}
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 

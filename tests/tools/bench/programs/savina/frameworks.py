@@ -3,8 +3,6 @@
 With ``yields``, each handler first lets the others run: a task awaits a checkpoint, and a thread yields to the scheduler.
 """
 
-from __future__ import annotations
-
 import importlib
 import math
 import os

@@ -1,7 +1,5 @@
 """The patterns. All frameworks run these same handlers, and differ only in their `Spawn`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import Any, Protocol
