@@ -83,6 +83,14 @@ async def test_lookup_gives_the_same_listing_with_and_without_await(node: NodeIn
         assert listing == client.lookup(KEY)
 
 
+async def test_awaited_lookup_is_a_checkpoint(node: NodeInThread) -> None:
+    async with ClusterClient([("127.0.0.1", node.port)], NAME) as client:
+        with anyio.CancelScope() as scope:
+            scope.cancel()
+            await client.lookup(KEY)
+        assert scope.cancelled_caught
+
+
 async def test_published_messages_reach_each_subscriber_once_in_order(node: NodeInThread, anyio_backend_name: str) -> None:
     """P2: on Trio and on asyncio."""
     assert sniffio.current_async_library() == anyio_backend_name

@@ -6,6 +6,7 @@ from collections.abc import Generator
 from typing import Any, Generic, Self, TypeVar
 
 import msgspec
+from anyio.lowlevel import checkpoint
 
 from casty_trio._base.refs.address import ActorAddress
 from casty_trio._base.refs.ref import ActorRef
@@ -63,8 +64,8 @@ class Listing(msgspec.Struct, Generic[M], frozen=True):
         return bool(self.instances)
 
     def __await__(self) -> Generator[Any, None, Self]:
-        """Return this listing immediately, so that ``await client.lookup(key)`` works as it does on a node."""
-        yield from ()
+        """Return this listing after a checkpoint, so that ``await client.lookup(key)`` works as it does on a node."""
+        yield from checkpoint().__await__()
         return self
 
 
