@@ -1,7 +1,5 @@
 """`Carried`, a context variable that travels with calls. `_actors.tracing.envelope` puts the values into messages."""
 
-from __future__ import annotations
-
 import logging
 from contextvars import Token
 from functools import cached_property

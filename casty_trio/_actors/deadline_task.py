@@ -1,7 +1,5 @@
 """The task that sleeps until the earliest of many deadlines. Asks and timers therefore need no cancel scope each."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from contextvars import Context

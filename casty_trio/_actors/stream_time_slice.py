@@ -1,7 +1,5 @@
 """Limits for how long the items of buffered streams pass without a task switch."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from casty_trio._base.event_loop import EventLoop

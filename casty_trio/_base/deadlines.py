@@ -3,8 +3,6 @@
 Most asks get their reply before their deadline. So a closed entry stays in the heap, which is rebuilt from time to time.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections.abc import Callable, Iterator

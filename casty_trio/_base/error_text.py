@@ -1,7 +1,5 @@
 """Turns exceptions and untrusted strings into short lines for logs and error messages."""
 
-from __future__ import annotations
-
 from itertools import islice
 from typing import cast
 

@@ -1,7 +1,5 @@
 """The hooks through which tests notice failed actors, jobs and workflows."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Protocol
 

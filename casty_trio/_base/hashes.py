@@ -1,7 +1,5 @@
 """The hash for placement, indexes and comparisons. Code that protects something uses SHA-256 instead."""
 
-from __future__ import annotations
-
 import hashlib
 from functools import partial
 from typing import Final

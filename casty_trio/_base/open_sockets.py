@@ -1,7 +1,5 @@
 """Finds the sockets that other code of this process has opened, such as the listener of a web server. Windows has none."""
 
-from __future__ import annotations
-
 import os
 import socket  # noqa: TID251 - these sockets belong to a web server, which is never simulated
 import stat

@@ -4,8 +4,6 @@ Managed databases often grant each table in ``public`` to the roles of a web API
 there that has no model. A separate schema avoids both.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 # Not "casty": a schema with the name of a role is first on the search path of that role, and would get the user's tables.

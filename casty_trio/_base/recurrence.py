@@ -4,8 +4,6 @@
 ``cronsim`` for summer time can return a time in the past, and leave out an hour where the clocks move by 30 minutes.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ Importing ``cryptography`` is slow, so this module is only imported when the com
 readable by their owner only, and are never overwritten.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

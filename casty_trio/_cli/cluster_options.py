@@ -1,7 +1,5 @@
 """The options with which a command finds a cluster and proves that it may connect, and the client that they describe."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Awaitable, Callable, Iterable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The command ``login-link``, which prints the link with the dashboard's generated token. Nodes do not log that token."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 

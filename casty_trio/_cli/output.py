@@ -1,7 +1,5 @@
 """Tables and JSON for the terminal. Ids and states may come from anybody, so control characters are always escaped."""
 
-from __future__ import annotations
-
 import argparse
 import io
 import json

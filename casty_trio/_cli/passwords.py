@@ -3,8 +3,6 @@
 A command may quote any argument in an error. So a connection string in a wrong place is refused before the command runs.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 from typing import Final, cast

@@ -4,8 +4,6 @@ The router also owns the direct connections. It replaces a lost one at the next 
 because nodes may have refs to them.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from functools import partial

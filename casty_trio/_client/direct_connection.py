@@ -25,8 +25,6 @@ that exceeds `LinkSettings.queue` is dropped with a warning. So are all buffered
 `send` buffers nothing: in DIALING and LEAVING, it waits for the next state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from enum import Enum, auto

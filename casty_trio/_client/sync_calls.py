@@ -1,7 +1,5 @@
 """The parts of blocking calls that `SyncClient` shares with its handles of workflows."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextvars import Context
 from dataclasses import dataclass

@@ -12,8 +12,6 @@ once, and puts it into the buffer of each follower. `casty_trio._cluster.pubsub.
 | any | the connection ends | `UNSENT` | `Lagged`, if the state was `CONFIRMED` |
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from enum import Enum, auto

@@ -16,8 +16,6 @@ the entries of removed members. The *coordinator* is the oldest member.
 All nodes remember the releases that they have seen. If the coordinator ends, the next one adds those that are still needed.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import AsyncGenerator, Collection
 from contextlib import asynccontextmanager

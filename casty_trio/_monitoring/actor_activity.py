@@ -5,8 +5,6 @@ and a *mark*, a snapshot of that count. A node with few actors takes marks all t
 while it gets queries, so the first query waits a moment.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections import deque

@@ -3,8 +3,6 @@
 These functions scan the calls. They run only for a query, so a call pays nothing for them.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Iterable
 from typing import Any, Final

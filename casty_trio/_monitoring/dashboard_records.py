@@ -4,8 +4,6 @@ A load balancer may send each request to another process, so these facts are in 
 while the store is unavailable, and in a cluster without one. Then a node uses the copy in its memory.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

@@ -3,8 +3,6 @@
 No other file of `_monitoring` imports `_workflows`. The methods here do so when they are called, to check their arguments.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Unpack
 

@@ -4,8 +4,6 @@ All records are frozen, and ``msgspec.json.encode`` converts them to JSON. Their
 ids. Durations are in seconds, and times in seconds since 1970. ``silent`` lists the members that did not reply in time.
 """
 
-from __future__ import annotations
-
 from typing import Any, Literal
 
 import msgspec

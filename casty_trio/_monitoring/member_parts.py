@@ -1,7 +1,5 @@
 """The parts that the members contribute to the reply to an `Inspector`."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple, Protocol
 

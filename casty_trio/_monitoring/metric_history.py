@@ -4,8 +4,6 @@ A sample is the difference of two reports. It keeps the histogram, because the q
 The series of the nodes are aligned at their newest samples, so their clocks need not agree.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import zip_longest

@@ -1,7 +1,5 @@
 """Picks the things that need attention from the results of an `Inspector`, for ``top`` and the dashboard."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from typing import Final, Literal

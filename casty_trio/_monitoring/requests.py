@@ -4,8 +4,6 @@ A client sends a request to its contact. The contact, or the node on which the i
 part of the reply, and joins the parts.
 """
 
-from __future__ import annotations
-
 import zlib
 from datetime import datetime
 from typing import Annotated, Final, Literal, TypedDict

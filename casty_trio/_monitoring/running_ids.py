@@ -1,7 +1,5 @@
 """The ids of running entities in alphabetical order, so that a page of them need not read all ids of its type."""
 
-from __future__ import annotations
-
 import heapq
 from bisect import bisect_left
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ The calls do not pass `StoreCalls`: they are never repeated, and a failure does 
 call of a database still waits for its thread. So each call has a task, for which nobody waits after the deadline.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Mapping

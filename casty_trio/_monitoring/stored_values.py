@@ -5,8 +5,6 @@ Secrets are masked. The dashboard, the JSON API and the command line use this mo
 Without the classes, the encoding itself has to mark a secret (M4); see `_wire/serialization/types/secret_values.py`.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from typing import Any, Final

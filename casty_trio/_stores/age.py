@@ -8,8 +8,6 @@ number of nodes advance it no faster than one, and a node that wakes up after a 
 stands still while no node runs. Rows then stay longer than necessary, which does no harm.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Final, NoReturn
 

@@ -9,8 +9,6 @@ unless this module names it.
 The copy uses `BulkAccess`, because the methods of `StateStore` can neither read one snapshot nor write positions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
 from dataclasses import dataclass

@@ -6,8 +6,6 @@ that were applied. A node applies the missing ones in one transaction, under a l
 A migration locks earlier releases out, unless it is marked as `Compatible`. So it is refused while nodes use the store.
 """
 
-from __future__ import annotations
-
 import time  # noqa: TID251 - a migration blocks its thread, and watches other processes
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

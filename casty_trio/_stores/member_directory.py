@@ -1,7 +1,5 @@
 """The table of members for programs outside the cluster: clients read it, and an operator replaces its secret."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from os import PathLike

@@ -5,8 +5,6 @@ times at which they were first due. No single key gives both orders, because the
 sorts each group, and `in_order` merges them.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Iterator
 from itertools import islice

@@ -1,7 +1,5 @@
 """The records that a `StateStore` takes and returns: claims, commits, states, events, messages and replies."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import msgspec

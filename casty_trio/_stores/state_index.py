@@ -9,8 +9,6 @@ of other fields may be left over, and mean nothing. Few different lists exist, s
 in an index. A search reads them in the same statement as its result.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any, Final, LiteralString, Protocol
 

@@ -4,8 +4,6 @@ The functions import the stores when they are called. A store has the tables of 
 not load.
 """
 
-from __future__ import annotations
-
 from os import PathLike
 
 from casty_trio._base.connection_strings import is_dsn

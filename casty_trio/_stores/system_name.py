@@ -1,7 +1,5 @@
 """A store belongs to one system: the error for any other name, and the renaming."""
 
-from __future__ import annotations
-
 import shlex
 from typing import Final
 

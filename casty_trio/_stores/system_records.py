@@ -1,7 +1,5 @@
 """Small values of the library that are kept in the rows of actors, so that stores need no tables for them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

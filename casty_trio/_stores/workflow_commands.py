@@ -1,7 +1,5 @@
 """The commands and searches with which entities and inspectors reach workflows, without loading `_workflows`."""
 
-from __future__ import annotations
-
 from typing import Final, Literal
 
 import msgspec

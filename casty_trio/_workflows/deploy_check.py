@@ -1,7 +1,5 @@
 """Finds out beforehand whether a deploy would pause a workflow. A replay does no I/O, so this has no effect."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable
 from functools import partial

@@ -3,8 +3,6 @@
 The search only leads to warnings. It leaves out nested functions and lambdas, because they may be steps.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 import linecache

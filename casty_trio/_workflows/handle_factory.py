@@ -1,7 +1,5 @@
 """`HandleFactory`: the work behind ``system.job``, ``system.workflow`` and the other methods of `WorkflowAccess`."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from datetime import timedelta

@@ -4,8 +4,6 @@ A node reports the ends of runs only to the nodes on which somebody waits for a 
 hints to its contact, which passes them on.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final

@@ -1,7 +1,5 @@
 """The journal of one workflow in memory: its entries, and the operations in them."""
 
-from __future__ import annotations
-
 from collections import OrderedDict, defaultdict
 from collections.abc import Iterable
 from hashlib import sha256

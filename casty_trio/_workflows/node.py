@@ -9,8 +9,6 @@
 | `RunsView`, `WorkflowRequests`, `WorkflowReports` | the workflows in the inspector, and in the node's report |
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """`Queue`, the value of ``queue=`` of a workflow class, and `QueueInfo`."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from datetime import datetime

@@ -1,7 +1,5 @@
 """The generated ids of jobs: 32 hexadecimal digits, of which the first 14 are a time in microseconds."""
 
-from __future__ import annotations
-
 from hashlib import sha256
 
 from casty_trio._base.env import Env

@@ -1,7 +1,5 @@
 """`WorkflowOptions`, the checked keywords of a workflow class."""
 
-from __future__ import annotations
-
 import msgspec
 
 from casty_trio._base.recurrence import Cron, Every, check_recurrence

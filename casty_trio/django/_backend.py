@@ -1,7 +1,5 @@
 """`TaskBackend` writes a task into the outbox as the start of a job, and reads its result from the tables of the store."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The store in the project's database. It is looked up at each use, because a test runner switches the database."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection
 from contextlib import suppress

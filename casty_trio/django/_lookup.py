@@ -1,7 +1,5 @@
 """Reads a task by its id with Django's own connection, so it needs no node, and sees the open transaction."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from casty_trio._workflows.store.outbox import decode_command

@@ -1,7 +1,5 @@
 """The checked ``QUEUES`` and ``OPTIONS`` of a backend."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Any, Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """The stored form of a task, and the ``TaskResult`` that describes it."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Finds the tasks, jobs and workflows of the installed apps, and serves them on a node."""
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections.abc import Iterable

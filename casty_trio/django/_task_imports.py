@@ -4,8 +4,6 @@ An import runs code, and anybody who can write a row chooses the name. But Djang
 of an unknown module is read first, and the module is imported only if it declares that task.
 """
 
-from __future__ import annotations
-
 import ast
 import sys
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """`run_enqueued`: a `TestSystem` whose plain steps run in the thread of the test, and so in its transaction."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from contextvars import Context

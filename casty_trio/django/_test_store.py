@@ -4,8 +4,6 @@ A `TestCase` never commits, so no second connection could see a store in its dat
 memory instead, and saves it as one row of the test database. So it is rolled back with the other data of the test.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Awaitable, Callable
 from contextlib import closing

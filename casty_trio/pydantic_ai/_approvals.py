@@ -1,7 +1,5 @@
 """Waits for external events, such as approvals. Each one is a step that hands out a token, and a ``receive``."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from dataclasses import dataclass

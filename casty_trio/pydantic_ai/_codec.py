@@ -4,8 +4,6 @@ The model gets the stored result of a tool. With the codec of pydantic-ai, it wo
 would not be Base64. So the model would not see what it sees outside a workflow.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from types import GenericAlias
 from typing import Any, Final

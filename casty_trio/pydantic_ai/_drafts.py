@@ -5,8 +5,6 @@ connection that has broken, and for an attempt that has failed. A commit for eac
 and the complete response is stored anyway.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """`CastyDurability`, the capability that connects an agent to the workflow in which it runs."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterable, Callable, Mapping
 from contextlib import aclosing, suppress
 from dataclasses import replace

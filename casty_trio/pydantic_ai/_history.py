@@ -1,7 +1,5 @@
 """Earlier turns of a conversation that are stored outside the journal."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from typing import Any

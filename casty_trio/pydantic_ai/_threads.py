@@ -1,7 +1,5 @@
 """pydantic-ai calls sync functions in threads, but ``run`` has none. So instructions, validators and hooks run inline."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
 from contextlib import AbstractContextManager

@@ -9,8 +9,6 @@ never suspend, and `run_to_end` runs such an operation without an event loop::
 No database library is imported here. A program that has a session has imported its library already.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from abc import ABC, abstractmethod

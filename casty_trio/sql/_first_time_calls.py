@@ -4,8 +4,6 @@ The table is in the user's database, which need not be that of the store. The fi
 cached, because a rollback removes it again, and the next session may belong to another database.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Coroutine
 from datetime import timedelta
 from functools import partial

@@ -1,7 +1,5 @@
 """`SimulatedCluster` runs one start function on several simulated hosts, and stops, restarts and crashes their nodes."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial

@@ -1,7 +1,5 @@
 """`CrashingSystem`, the system of a scenario in `check_workflow`. It outlives the crash of its node, as a client would."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Awaitable, Callable

@@ -5,8 +5,6 @@ test therefore sees the same times on both, to the last digit. The loop keeps it
 timers up to a nanosecond early, and a cancel scope would then wait without end for a clock that stands still.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import itertools

@@ -5,8 +5,6 @@
   object in the replay, so steps may change it.
 """
 
-from __future__ import annotations
-
 import site
 import sys
 import sysconfig

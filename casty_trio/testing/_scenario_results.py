@@ -4,8 +4,6 @@ A value is split into named parts, and a part into items. Items are compared as 
 a program may have classes of their own. Their order does not count, because concurrent steps may end in any order.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import reprlib
 from collections import Counter, deque

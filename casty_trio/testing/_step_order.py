@@ -4,8 +4,6 @@ An attempt that has its outcome is *held*. When nothing else can happen, the nod
 order depends neither on the scheduler nor on a crash, and another run can repeat it or change it.
 """
 
-from __future__ import annotations
-
 import reprlib
 from collections.abc import Generator, Iterator, Sequence
 from contextlib import contextmanager

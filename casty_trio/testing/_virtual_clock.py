@@ -13,8 +13,6 @@ The garbage collector is off inside; `simulate` runs it after a fixed number of 
 the tasks do not run. The code under test needs no support for this.
 """
 
-from __future__ import annotations
-
 import gc
 import random
 from collections import deque

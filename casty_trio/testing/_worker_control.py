@@ -1,7 +1,5 @@
 """Drives the worker of a test system, whose clock moves in jumps."""
 
-from __future__ import annotations
-
 import math
 
 from casty_trio._workflows.worker.worker import Worker

@@ -4,8 +4,6 @@ The status tells whether that call has taken effect. The text of an error with a
 contain data of the program, so it goes to the log, and not to the client.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from starlette.responses import Response

@@ -1,7 +1,5 @@
 """JSON for events and for the fields of errors."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import msgspec

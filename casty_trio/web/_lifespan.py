@@ -4,8 +4,6 @@ uvicorn only logs such a failure, and continues to serve requests without a syst
 so the process sends SIGTERM to itself. The server finishes its open requests, and its supervisor starts a new process.
 """
 
-from __future__ import annotations
-
 import signal
 
 from starlette.types import ASGIApp, Message, Receive, Scope, Send

@@ -5,8 +5,6 @@ help: the workers of hypercorn get none, and neither does a worker that has reac
 closes its listening socket first.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import anyio

@@ -8,8 +8,6 @@ sse-starlette sends the heartbeats, and notices that the browser has gone. It no
 so the stream also watches the `Listener` of its server.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, aclosing, nullcontext, suppress
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Ends an `idempotent` call of a sharded actor or a singleton that may be crashing one node after another (R4)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Set as AbstractSet
 
 from casty_trio._actors.asks.retries import MAX_CRASHES

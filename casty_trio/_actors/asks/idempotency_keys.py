@@ -9,8 +9,6 @@ has to match. Nested calls and steps have only the first: their caller continues
 from those that were stored.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import re
 import struct

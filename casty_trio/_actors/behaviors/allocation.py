@@ -5,8 +5,6 @@ strategy is your own, it also calls it to find shards that should move. A strate
 so that every coordinator decides alike. While the members stay the same, it must stop asking for moves at some point.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set as AbstractSet
 from dataclasses import dataclass, field, replace

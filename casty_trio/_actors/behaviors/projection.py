@@ -1,7 +1,5 @@
 """Projections and the events that they get. `_durable.engine.events.projections` runs them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Generic, Never, TypeVar
 

@@ -1,7 +1,5 @@
 """Measures the full collections of Python's garbage collector, so that a warning about a blocked node can name them."""
 
-from __future__ import annotations
-
 import gc
 from collections import deque
 from collections.abc import Callable

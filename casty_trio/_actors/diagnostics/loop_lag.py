@@ -1,7 +1,5 @@
 """The longest delay of the event loop in the last minute."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import Final

@@ -1,7 +1,5 @@
 """The latest failures and dead letters of a system, for operators. They are strings, so they keep no message alive."""
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from collections.abc import Callable
 from pathlib import PurePath

@@ -1,7 +1,5 @@
 """Adds up the memory of the messages that wait in one place."""
 
-from __future__ import annotations
-
 import math
 
 from casty_trio._actors.refs import AskedMessage

@@ -4,8 +4,6 @@ Everybody who reaches ``/metrics`` can read the labels. The name of an actor may
 services and the names of classes are a part of the program.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ A report contains no ids of entities and no state. Its counters only rise while 
 two reports, divided by the difference of their ``uptime``. All durations and ages are in seconds.
 """
 
-from __future__ import annotations
-
 from itertools import accumulate
 
 import msgspec

@@ -1,7 +1,5 @@
 """Statistics of nodes, as frozen snapshots."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 import msgspec

@@ -4,8 +4,6 @@ If the cluster chooses the actor's node, that choice must not decide whether cal
 sharded types and singletons see to that themselves. The proxy does it for the other refs that have no fixed node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

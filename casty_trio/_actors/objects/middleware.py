@@ -4,8 +4,6 @@ It is a decorator, and no hook with a fixed name. A hook would leave the class o
 ``super()``, and in a version of the library that does not have it.
 """
 
-from __future__ import annotations
-
 import dis
 import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping

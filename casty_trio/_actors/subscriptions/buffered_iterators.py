@@ -1,7 +1,5 @@
 """Async iterators over events and over the listings of services. Adding an item is synchronous, and never waits."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import AsyncIterator
 from typing import Any, TypeVar

@@ -13,8 +13,6 @@ would cancel most of the saves. But a save must not land after the actor's next 
 An actor is *hosted* if it is sharded or a singleton. It shares one `CleanUpBudget` with all actors below it.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from contextvars import ContextVar

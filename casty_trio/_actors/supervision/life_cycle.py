@@ -19,8 +19,6 @@
 An actor that resumes after a failure stays `RUNNING`.
 """
 
-from __future__ import annotations
-
 from enum import Enum
 from typing import Final
 

@@ -4,8 +4,6 @@ The limits are those of the W3C, and values become strings, as in a header of HT
 used, because it logs a line for each malformed entry that a peer sends.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 from urllib.parse import parse_qsl, urlencode

@@ -1,7 +1,5 @@
 """Puts a message into a `TracedMessage`, with the trace and the carried values of its sender. It needs no OpenTelemetry."""
 
-from __future__ import annotations
-
 from typing import Any, cast
 
 from msgspec.structs import replace

@@ -5,8 +5,6 @@ and the names below. `interface` describes the operations. A system or client ca
 entered, and keeps the result.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager

@@ -4,8 +4,6 @@ Each exception is one of Trio and one of anyio, so a program catches it by the n
 those of Trio, which do not depend on its event loop.
 """
 
-from __future__ import annotations
-
 import anyio
 import trio
 from trio.abc import ReceiveChannel, SendChannel

@@ -12,8 +12,6 @@ So a block of `allow_clean_up` becomes a shield as soon as the first cancellatio
 | any other scope around the block | when the task continues with the `CancelledError`; see `ThrowObserver` |
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from functools import cache

@@ -12,8 +12,6 @@ For the same reason, one task can enter the block and another one leave it, as f
 | A task in the block fails | The host cancels the body once, as ``asyncio.TaskGroup`` does. The block raises the failure. |
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from contextlib import AbstractAsyncContextManager

@@ -7,8 +7,6 @@ On asyncio, the task is cancelled once, as by ``asyncio.timeout``, because libra
 After `CLEAN_UP_TIME`, each further ``await`` is cancelled, as it is on Trio from the start.
 """
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine

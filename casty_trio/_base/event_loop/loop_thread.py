@@ -10,8 +10,6 @@ example that of an import or of SQLite. So each loop pauses between two callback
 runs or frees its copy of the loop: a finalizer would remove the parent's sockets from the selector that both share.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import os

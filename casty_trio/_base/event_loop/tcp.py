@@ -7,8 +7,6 @@ The streams raise the errors of anyio's streams. One task may read, and one may 
 that the kernel takes immediately checks for cancellation, but lets no other task run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Callable, Mapping

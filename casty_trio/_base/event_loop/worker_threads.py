@@ -7,8 +7,6 @@ Without the GIL, reading the variables of another thread can crash Python. So ea
 `sys.monitoring` calls `_register` before each line of the function in which its pool runs a job. No other code is monitored.
 """
 
-from __future__ import annotations
-
 import gc
 import inspect
 import os

@@ -4,8 +4,6 @@ New subscribers to events of the cluster or of a client first receive the curren
 then each change.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from typing import Any, Literal, get_args, overload
 

@@ -1,7 +1,5 @@
 """The interface of leases, which guard singletons and downing decisions, and the events about them."""
 
-from __future__ import annotations
-
 import math
 from abc import ABC, abstractmethod
 

@@ -1,7 +1,5 @@
 """Services: keys under which actors register, and the messages of the receptionist."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from typing import Any, Generic, Self, TypeVar
 

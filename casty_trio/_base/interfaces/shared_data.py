@@ -5,8 +5,6 @@ classes below convert a program's call into a `ValueChange`, and a `View` conver
 `DataAccess` does the rest: it is `DataService` on nodes, where a `Replica` merges the changes, and `ClientData` on clients.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Set as AbstractSet
 from contextlib import asynccontextmanager, closing

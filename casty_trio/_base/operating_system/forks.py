@@ -1,7 +1,5 @@
 """Keeps a forked process from using the systems, open files and signal handlers of its parent."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

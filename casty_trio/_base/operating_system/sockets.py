@@ -1,7 +1,5 @@
 """Asks the kernel about sockets and routes, where anyio has no function for that."""
 
-from __future__ import annotations
-
 import select
 import socket
 import sys

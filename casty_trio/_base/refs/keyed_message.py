@@ -1,7 +1,5 @@
 """The idempotency key of an ask, and the envelope in which it travels; see `_actors.asks.idempotency_keys`."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import msgspec

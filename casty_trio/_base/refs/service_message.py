@@ -1,7 +1,5 @@
 """The envelope of a message that was sent to the key of a service, and not to one of its instances (R3)."""
 
-from __future__ import annotations
-
 import msgspec
 
 

@@ -1,7 +1,5 @@
 """The command ``call`` for an `Actor`. Its calls are encoded by their annotations, so the command imports the class."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from typing import Any

@@ -1,7 +1,5 @@
 """The commands ``drain`` and ``down``, which take a member out of its cluster."""
 
-from __future__ import annotations
-
 import argparse
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The command ``running``, which lists the ids of a sharded type that are in memory."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 

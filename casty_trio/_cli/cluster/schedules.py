@@ -1,7 +1,5 @@
 """The command ``schedules``, and those that pause, trigger or delete a schedule."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Awaitable, Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """The commands ``ask`` and ``publish``, which create a message from JSON, and send it to an entity or a topic."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from typing import Any

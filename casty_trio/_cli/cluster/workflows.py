@@ -1,7 +1,5 @@
 """The commands ``workflows``, ``retry``, ``resume`` and ``cancel``. ``inspect`` shows a single workflow."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Awaitable, Callable

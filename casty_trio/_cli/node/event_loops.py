@@ -1,7 +1,5 @@
 """The event loops of ``python -m casty_trio node --loop``."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Final
 

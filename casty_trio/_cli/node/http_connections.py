@@ -7,8 +7,6 @@ Connections take turns to parse bytes and to start requests, with a pause before
 for the node. New connections are accepted before the next turn, and a probe on a new connection needs no turn.
 """
 
-from __future__ import annotations
-
 import errno
 import math
 import selectors

@@ -1,7 +1,5 @@
 """The formats of ``node --log-format``."""
 
-from __future__ import annotations
-
 import json
 import logging
 import sys

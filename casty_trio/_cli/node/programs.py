@@ -8,8 +8,6 @@
 | any other function | is that function |
 """
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """``node --reload``: finds the changes of Python files, after which the supervisor of `workers.py` restarts its nodes."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from contextlib import aclosing

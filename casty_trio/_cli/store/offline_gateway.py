@@ -1,7 +1,5 @@
 """Encodes and decodes stored values in commands that run no system."""
 
-from __future__ import annotations
-
 from typing import Any, NoReturn
 
 from casty_trio._actors.runtime import ActorRuntime

@@ -1,7 +1,5 @@
 """The commands ``state delete`` and ``state move``, which delete all stored data of an actor or move it to an entity."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Collection

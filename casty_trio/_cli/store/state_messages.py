@@ -1,7 +1,5 @@
 """The commands that show what waits in a store: ``state timers``, ``state messages`` and ``state stats``."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections import defaultdict

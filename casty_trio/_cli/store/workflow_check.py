@@ -4,8 +4,6 @@ No system runs, and the store is opened only for reading. Steps and calls are fo
 Of a workflow that has not run yet, the argument is decoded.
 """
 
-from __future__ import annotations
-
 import argparse
 import inspect
 from collections.abc import Callable

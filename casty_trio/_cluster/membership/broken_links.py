@@ -9,8 +9,6 @@ route. The evidence here is the connection, not a heartbeat: a node is connected
 4. From step 2 on, the cluster admits only nodes that are connected to its members; see `MembershipView.checks_links`.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from typing import Final

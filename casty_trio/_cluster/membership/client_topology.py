@@ -3,8 +3,6 @@
 `ClientFeed` sends it to them. `ReceptionistService` has a `ClientFeed` of its own for the services.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Final

@@ -1,7 +1,5 @@
 """The requests for the lease of `KeepLease`, which decides which side of a split cluster continues."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Final
 

@@ -26,8 +26,6 @@ REACHABLE -------------------------> PROBING -----------------------------------
 - A suspected member is pinged until it replies or is removed, because this node has to withdraw its suspicion.
 """
 
-from __future__ import annotations
-
 import math
 import random
 import zlib

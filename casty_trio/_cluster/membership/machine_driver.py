@@ -1,7 +1,5 @@
 """Helpers for services that run state machines: `EffectQueue` performs the effects, and `WakeupTimer` calls ``tick``."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable, Iterable

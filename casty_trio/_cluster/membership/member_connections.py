@@ -1,7 +1,5 @@
 """The connections of a node to the members and seeds of its cluster. The cluster's services send their frames here."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Any

@@ -4,8 +4,6 @@
 of Orleans.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 
 import msgspec

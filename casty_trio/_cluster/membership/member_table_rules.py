@@ -20,8 +20,6 @@ counter would be lower. The majority is not needed for safety, because the first
 win.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterable
 from typing import Final

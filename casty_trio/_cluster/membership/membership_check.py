@@ -16,8 +16,6 @@ If the store decides who is down, a check starts when this node was late, or whe
 members. It has no time limit. It succeeds when the store has the row of this node, or when all members have replied.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import Final

@@ -20,8 +20,6 @@ JOINING ----+--------------> UP ---*---> LEAVING -------> EXITING -------> remov
 A node can also leave before it is up.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable
 from functools import lru_cache

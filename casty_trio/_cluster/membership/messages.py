@@ -6,8 +6,6 @@ fields at the end, with a default. A new field in a `MembershipView` also change
 `casty_trio._base.interfaces.member`.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Final
 
 import msgspec

@@ -1,7 +1,5 @@
 """Looks for seed nodes at regular intervals, until the node leaves the cluster."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from functools import partial

@@ -12,8 +12,6 @@ their views may differ by the changes that were under way when the network split
 - members that reach only some of the others count for the side of the deciding node, and go down if this side stays.
 """
 
-from __future__ import annotations
-
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable

@@ -1,7 +1,5 @@
 """The state that the membership of a node keeps about its store. `StoreMembership` calls the store, and uses this state."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass

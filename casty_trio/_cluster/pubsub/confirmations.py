@@ -3,8 +3,6 @@
 An actor often subscribes, and then asks for the current value. A change after that reply may be published by any node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 import anyio

@@ -19,8 +19,6 @@ has learnt of an entry, and it limits the entries of a node. On one connection, 
 or the connection ends. So messages need no sequence numbers, and a lost last message needs no heartbeat.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Final

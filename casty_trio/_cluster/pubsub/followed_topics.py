@@ -10,8 +10,6 @@ a subscription starts and ends on the connection that carries its messages.
 Tasks of a node follow topics through the same feeds as its clients (`LocalFollowers`).
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable
 from contextlib import asynccontextmanager, suppress

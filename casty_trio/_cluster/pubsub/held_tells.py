@@ -4,8 +4,6 @@ Clients keep their tells while the only node restarts, and send them as soon as 
 opening a database then, before it calls ``register_service``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

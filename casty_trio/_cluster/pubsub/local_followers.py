@@ -1,7 +1,5 @@
 """Delivers published messages to the tasks of this node that are in a `PubSub.follow` block."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any
 

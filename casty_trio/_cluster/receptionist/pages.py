@@ -4,8 +4,6 @@ Each page is replicated by itself, so a repair sends one page and not all entrie
 other pages is full. From then on, each message says how many pages exist, so that a new member waits for all of them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Runs a `PagedRegistry` on the connections of a node. The services have one registry, and the topics have another."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from typing import Final

@@ -8,8 +8,6 @@ replies TERMINATED immediately. The receiver confirms it with UNWATCH. Until the
 the end, and reports it again if the other node repeats the watch on the next connection.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """Starts remembered entities, daemons and singletons again after a failure has ended their actor."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from functools import partial

@@ -5,8 +5,6 @@ start the entity, and does not wait in its mailbox. Its reply may take long. If 
 A query changes nothing, so `ask_query` sends it again until there is a reply.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from contextvars import Context, copy_context

@@ -19,8 +19,6 @@ All of these may be lost with a connection. The sender repeats them until they a
 as the shard is MOVING. The order of fields is the wire format: add new fields at the end, with a default.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Annotated
 

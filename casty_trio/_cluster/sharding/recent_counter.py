@@ -1,7 +1,5 @@
 """Counts repeated failures or moves by key, for delays that grow with each repetition."""
 
-from __future__ import annotations
-
 import math
 
 

@@ -1,7 +1,5 @@
 """Holds the lease of a singleton: a second protection, besides the membership, against two running actors."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable
 from functools import partial

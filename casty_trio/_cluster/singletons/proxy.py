@@ -1,7 +1,5 @@
 """Follows a singleton from host to host, so that the messages of this node reach it in order."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable
 from typing import Any, ClassVar, Final

@@ -1,7 +1,5 @@
 """Runs the handlers of `Behaviors.durable_state` and `Behaviors.event_sourced`."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Iterable
 from typing import Any

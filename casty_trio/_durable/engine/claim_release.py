@@ -4,8 +4,6 @@ A claim that was not released is the sign of a crash. The next owner then treats
 suspects; see `_durable.engine.poison_messages`.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 from itertools import islice

@@ -4,8 +4,6 @@ The store counts a delay from the commit, which may come long after the method h
 time gets a due time instead. The two clocks may differ or jump, so each commit with such a timer compares them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final, Self
 

@@ -1,7 +1,5 @@
 """Keeps the ids of remembered entities in the store of the system."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from functools import partial
 from itertools import filterfalse

@@ -1,7 +1,5 @@
 """The methods with which nodes, clients and their actors reach entities."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator
 from datetime import timedelta

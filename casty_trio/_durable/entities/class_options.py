@@ -1,7 +1,5 @@
 """The options that a program writes as keywords of its class, as in ``class Cart(Entity[Items], timeout=5)``."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

@@ -8,8 +8,6 @@ The numbers skip, so they do not show that events are missing. Each page has the
 A topic would not do: all nodes would keep each subscription, and a reader would have to hold it between two steps.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Self, TypeVar

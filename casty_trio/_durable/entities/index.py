@@ -8,8 +8,6 @@ A default in the name of the field would be simpler, but then `find` would fail 
 factory such as `date.today`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """Serves the requests of clients that read, change or follow shared values."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Protocol

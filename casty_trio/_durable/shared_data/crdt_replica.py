@@ -19,8 +19,6 @@ the last edit that the node has of each author. The reply contains the missing e
 keep all of these edits any more.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator

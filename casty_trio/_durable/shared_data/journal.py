@@ -5,8 +5,6 @@ for Collision-free Hashing", 1997). A change updates it in constant time. It dep
 continue at another node, and nodes keep no state for their readers.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from typing import Final, NamedTuple
 

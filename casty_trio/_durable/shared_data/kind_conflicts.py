@@ -12,8 +12,6 @@ So a client cannot take a name from the nodes. If two kinds get into one name af
 both stay usable: each `View` reads only the entries of its kind.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Collection
 from types import NoneType

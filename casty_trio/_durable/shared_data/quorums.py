@@ -6,8 +6,6 @@ also wait for a commit of the storing node: the store is the one copy that all s
 membership would not be enough: the other side may have confirmed a write just before its lease ended.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Keeps shared sets and maps decoded, so that a read costs only as much as the changes since the last one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -4,8 +4,6 @@ A `View` gets the entries that were added and removed, so a change costs the sam
 entries of other kinds, and items that its program does not expect or cannot decode. So no writer can break a reader.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import Callable, Collection, Hashable

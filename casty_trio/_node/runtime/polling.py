@@ -1,7 +1,5 @@
 """Waiting for conditions that cause no event."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Encodes and decodes the refs that belong to the whole cluster: those of entities, singletons and broadcasts."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from casty_trio._base.refs.ref import ActorRef

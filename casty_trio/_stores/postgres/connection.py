@@ -11,8 +11,6 @@ sends the settings once, and prepares its statements; see `_stores.postgres.stat
 This module imports psycopg at its top, so import it only when a `PostgresStore` is used.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The tables and statements of `PostgresStore`. `_stores.postgres.connection` has the rules for statements."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from casty_trio._stores.age import AGE_COUNTER

@@ -4,8 +4,6 @@ A cursor of psycopg takes several times as long. It adapts each item of an array
 again for each call. It also cannot start a statement without waiting for its end, which the event loop has to do.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from itertools import count

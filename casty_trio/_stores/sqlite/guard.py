@@ -13,8 +13,6 @@ resets the index of the log. Later commits would be lost. See section 2.2 of htt
 A call that fails here may have taken effect. The system connects again and finds out, as after a lost connection.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import struct

@@ -4,8 +4,6 @@ SQLite keeps the write-ahead log beside the file. So each container would have i
 and overwrite their pages.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Applies claims, commits and deletions to the rows of durable actors in SQLite, within the caller's transaction."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Sequence
 from typing import Final

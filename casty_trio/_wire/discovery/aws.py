@@ -4,8 +4,6 @@ botocore finds the credentials of the process: environment variables, the role o
 or a profile. It blocks, so its calls run in a thread.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ nobody renews are ignored, and the leader deletes them. Their age is measured by
 to the newest row.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from contextlib import suppress

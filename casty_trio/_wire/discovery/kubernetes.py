@@ -4,8 +4,6 @@ The service account of the pod has a token, the certificate of the API's authori
 is read at each call. The account needs the right to list EndpointSlices (or to get Endpoints), and no other.
 """
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Iterator, Sequence
 from dataclasses import KW_ONLY, dataclass

@@ -3,8 +3,6 @@
 Clients and joining nodes call any discovery by `ask_once`.
 """
 
-from __future__ import annotations
-
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable

@@ -1,7 +1,5 @@
 """`Serializer` and `as_converter`, for classes that have an encoding of their own, such as Protocol Buffers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, Protocol, runtime_checkable
 

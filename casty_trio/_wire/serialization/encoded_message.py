@@ -4,8 +4,6 @@
 the refs in the message are read and written again; all other bytes stay as they are.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from contextlib import suppress

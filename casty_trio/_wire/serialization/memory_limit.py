@@ -10,8 +10,6 @@ check is slower than the one before it, and runs only if that one is inconclusiv
 So a message that is refused takes at most a few times the limit, and only for a moment.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from casty_trio._wire.serialization.size_estimate import estimate_size

@@ -5,8 +5,6 @@ result everywhere: the connection to the other end is closed. Only for a malform
 stays open, and the message is refused.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

@@ -7,8 +7,6 @@ valid when the entity moves. A broadcast ref is a name. A singleton is also an a
 singleton replaces it by its own ref.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Any, Final

@@ -6,8 +6,6 @@ without a zoned time takes the usual way through msgspec, and pays only for one 
 its class does not change, so adding a field with a time is a compatible change.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable
 from datetime import UTC, datetime, time

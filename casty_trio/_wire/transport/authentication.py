@@ -1,7 +1,5 @@
 """Shared secrets, and the proofs by which both ends of a handshake show that they have one. Pure."""
 
-from __future__ import annotations
-
 import hmac
 from base64 import urlsafe_b64encode
 from collections.abc import Sequence

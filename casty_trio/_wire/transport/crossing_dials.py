@@ -1,7 +1,5 @@
 """Decides which connection two nodes keep if they dial each other at the same time. Pure."""
 
-from __future__ import annotations
-
 from casty_trio._wire.transport.session import (
     Dial,
     Offer,

@@ -1,7 +1,5 @@
 """The reason why an ask has no reply yet. It travels between nodes, and becomes a part of an `AskTimeoutError`."""
 
-from __future__ import annotations
-
 import msgspec
 
 from casty_trio._base.error_text import escaped

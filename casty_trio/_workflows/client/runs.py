@@ -4,8 +4,6 @@ A client with a store uses it, and asks its contact if that fails, for example b
 for a result goes to the contact first, because nodes are notified of ends. All requests are safe to repeat on the other way.
 """
 
-from __future__ import annotations
-
 import math
 from contextlib import AbstractAsyncContextManager, suppress
 from typing import Final

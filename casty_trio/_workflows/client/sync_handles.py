@@ -1,7 +1,5 @@
 """The blocking handles of jobs, workflows, queues and schedules, which a `SyncClient` returns."""
 
-from __future__ import annotations
-
 import builtins
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator

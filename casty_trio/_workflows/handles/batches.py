@@ -1,7 +1,5 @@
 """Combines the concurrent calls of the store that handles make."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 import anyio

@@ -1,7 +1,5 @@
 """`Queues`, the value of ``system.queues``."""
 
-from __future__ import annotations
-
 import builtins
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime

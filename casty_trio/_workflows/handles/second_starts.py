@@ -3,8 +3,6 @@
 The store ignores both. So the caller then reads the first start, and compares it: only the caller can decode the arguments.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from contextvars import Context

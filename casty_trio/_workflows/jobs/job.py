@@ -1,7 +1,5 @@
 """`job`, which makes a workflow of one step from a function."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Coroutine, Mapping
 from functools import update_wrapper

@@ -1,7 +1,5 @@
 """Declared compensation: the value of ``self.ctx.saga()`` (F6)."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from enum import Enum, auto

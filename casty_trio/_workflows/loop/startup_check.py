@@ -1,7 +1,5 @@
 """Tests the workflow loop with the installed libraries, so that a change in one of them cannot skip a compensation."""
 
-from __future__ import annotations
-
 import asyncio
 import platform
 from contextlib import suppress

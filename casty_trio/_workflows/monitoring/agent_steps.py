@@ -4,8 +4,6 @@ Their stored results are JSON strings with much metadata, and their only argumen
 form stays as it is.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Sends the requests of `Inspector.retry_all`, `resume_all` and `cancel_all`, one for each page of workflows."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable
 

@@ -1,7 +1,5 @@
 """Carries out the actions of an `Inspector` on queues and schedules, with the methods that programs use."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import anyio

@@ -1,7 +1,5 @@
 """Encodes the start of a workflow for ``casty-trio call``, which has JSON and no classes."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from casty_trio._actors.asks.idempotency_keys import fingerprint

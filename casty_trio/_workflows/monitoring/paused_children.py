@@ -3,8 +3,6 @@
 A paused workflow gives up its own place, but its ancestors still count as running (J4).
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from casty_trio._base.error_text import shortened

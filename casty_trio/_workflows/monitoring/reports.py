@@ -1,7 +1,5 @@
 """Adds workflows, queues and schedules to the `NodeReport` of a node."""
 
-from __future__ import annotations
-
 from collections import Counter
 from contextlib import suppress
 from typing import Final

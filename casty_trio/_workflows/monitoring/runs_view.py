@@ -1,7 +1,5 @@
 """Reads workflows, queues and schedules for an `Inspector`, by the rules of `StoreView`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 

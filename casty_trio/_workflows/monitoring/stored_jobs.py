@@ -1,7 +1,5 @@
 """Reads queues and schedules from the store. It starts no entity."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Reads workflows from the store, without the classes of the program."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress

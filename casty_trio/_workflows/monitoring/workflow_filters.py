@@ -1,7 +1,5 @@
 """The filters of the list of workflows. The actions on all listed workflows take the same ones."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Handles the requests of an `Inspector` about workflows, queues and schedules, for the whole cluster."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 from typing import Final

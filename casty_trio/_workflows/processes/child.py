@@ -3,8 +3,6 @@
 The child sends its log records and its usage through a pipe as they arise, so a crash loses none of them.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import logging
 import os

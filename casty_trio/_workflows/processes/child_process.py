@@ -5,8 +5,6 @@ at the wrong moment would fail the steps of all others. The pool of anyio cannot
 standard output, to which C code may write.
 """
 
-from __future__ import annotations
-
 import logging
 import multiprocessing
 import signal

@@ -1,7 +1,5 @@
 """Copies calls, results and exceptions between a node and its children. They run the same code, and trust each other."""
 
-from __future__ import annotations
-
 import pickle  # noqa: TID251 - its data never comes from the network or the store
 from collections.abc import Callable
 from contextlib import suppress

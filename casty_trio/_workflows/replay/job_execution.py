@@ -5,8 +5,6 @@ cases, such as an error, a cancellation or a replay, ``run`` is called after all
 them, and the journal does not show which path a job has taken.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Iterator
 
 from casty_trio._durable.entities.application_errors import ErrorCodec

@@ -10,8 +10,6 @@ By rule 2, another sleep in the place of a running one takes over its end. That 
 warning (`StoredWaits.resized_sleep`). If a later sleep has the stored length, the workflow pauses (`StoredWaits.repeated`).
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Hashable
 from operator import attrgetter

@@ -1,7 +1,5 @@
 """``system.schedules``: the methods with which nodes and clients set and operate schedules."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, Final, Self
 

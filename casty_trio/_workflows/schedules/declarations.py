@@ -13,8 +13,6 @@ A release without ``schedule=`` stores nothing, so that most programs pay only o
 is that a removal cannot be told from an old node, and waits for the end of the deploy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

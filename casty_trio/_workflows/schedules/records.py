@@ -1,7 +1,5 @@
 """The stored state of a schedule. Times are seconds since 1970."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 import msgspec

@@ -1,7 +1,5 @@
 """The view of a schedule from outside. `casty_trio._workflows.schedules` implements it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import datetime
 

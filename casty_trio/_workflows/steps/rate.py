@@ -1,7 +1,5 @@
 """`Rate`, the option of a step that limits its attempts in the whole cluster."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import timedelta
 

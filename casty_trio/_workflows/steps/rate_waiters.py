@@ -5,8 +5,6 @@ messages than ten. A permit is valid only during its loan, and the step checks t
 Jobs have a line and a task of their own, so that the entity can let them take turns with the steps of all nodes.
 """
 
-from __future__ import annotations
-
 import math
 import threading  # noqa: TID251 - only a lock
 from bisect import bisect_left, insort

@@ -3,8 +3,6 @@
 The SDK is not imported here. A program that does not use it pays for a look-up in `sys.modules`.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Generator
 from contextlib import contextmanager

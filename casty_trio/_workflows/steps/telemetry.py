@@ -4,8 +4,6 @@ The row keeps the context of the start, so steps and calls belong to its trace o
 neither of them again, so it makes no spans.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from typing import Any

@@ -4,8 +4,6 @@ An attempt collects them in memory. The transaction that takes its result adds t
 often as that result does.
 """
 
-from __future__ import annotations
-
 import threading  # noqa: TID251 - only for a lock; it starts no thread
 from typing import Final
 

@@ -17,8 +17,6 @@ Queues, and the types without a queue, take turns, so no backlog holds up anothe
 its key if ``limit_per_key`` is 1. A worker passes over runs of other types, except within such a key.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from typing import ClassVar

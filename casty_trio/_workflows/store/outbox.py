@@ -1,7 +1,5 @@
 """The form in which a `RunCommand` waits in the outbox."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -1,7 +1,5 @@
 """The records that a `RunStore` takes and returns. All times are seconds since 1970, by the clock of the store."""
 
-from __future__ import annotations
-
 from typing import Final, Literal
 
 import msgspec

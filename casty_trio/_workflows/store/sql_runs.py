@@ -3,8 +3,6 @@
 # The runs are a part of their store, whose connection is hidden from programs only.
 # pyright: reportPrivateUsage=false
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Mapping, Sequence
 from typing import Any, ClassVar, Final, get_args

@@ -50,8 +50,6 @@ given its place up, and NULL before its first take and after its end. Places are
 lock for that: while it still sees the value, no take has committed, so all steps of that run come later.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from casty_trio._workflows.store.records import MAX_UNREAD, MAX_UNREAD_BYTES

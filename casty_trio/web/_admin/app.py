@@ -1,7 +1,5 @@
 """Puts the admin app together: open probes and metrics, and the JSON API and the dashboard behind a guard."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 An ignored argument is dangerous: without its filter, a bulk action changes all workflows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Gives the routes of the admin app the system of a request, and the path at which the app is mounted."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from urllib.parse import quote

@@ -1,7 +1,5 @@
 """Detects requests that a page of another site has made a browser send."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from starlette.requests import HTTPConnection

@@ -10,8 +10,6 @@ The address of the sender does not count, because proxies and sidecars connect f
 | has a method other than GET and HEAD, if actions are off | 403 |
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from starlette.exceptions import HTTPException

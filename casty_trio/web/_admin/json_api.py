@@ -4,8 +4,6 @@ Arguments are query parameters with the names of the method's parameters. An id 
 change slashes and dots in a path.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from inspect import signature
 from typing import Any, Final, get_args, get_type_hints

@@ -6,8 +6,6 @@ a new token ends all sessions. Only a logout is recorded; see `dashboard_records
 A proxy may serve the app below a prefix that no request reveals. So the form and the redirects use relative addresses.
 """
 
-from __future__ import annotations
-
 import hmac
 from base64 import b64encode
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The headers that restrict what a browser does with a response of the admin app."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from starlette.datastructures import MutableHeaders

@@ -7,8 +7,6 @@ secret uses a random token.
 Many people and services read a log, and keep it for long. So a derived token, which outlasts the process, is never logged.
 """
 
-from __future__ import annotations
-
 import math
 import shlex
 import sys

@@ -5,8 +5,6 @@ actors of the node wait for the store, a tell is *parked* instead of starting it
 of room. It moves with its shard, like a message in a mailbox.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from itertools import islice

@@ -7,8 +7,6 @@ No publication starts an actor, so these entities would get nothing until their 
   late to have such a copy, so the other nodes send it `START_AGAIN`, too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

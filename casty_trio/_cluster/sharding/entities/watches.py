@@ -1,7 +1,5 @@
 """Watches and subscriptions of entities. They belong to one actor of an entity, so they must find it without starting it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Selects stored events by the classes that a reader names."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import suppress
 from functools import cached_property

@@ -4,8 +4,6 @@ All events come from the store. A commit only wakes the readers of its actor, so
 repeat an event. Readers that wake together share one query. One query runs at a time, so readers hardly delay commits.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

@@ -9,8 +9,6 @@ overwrite it. The projection notices within a second that it has lost its claim,
 A projection is not a durable actor, because that would notice a lost claim only at its next change.
 """
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections.abc import Callable

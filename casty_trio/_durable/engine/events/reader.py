@@ -3,8 +3,6 @@
 The store numbers the events in this order; see `StateStore.events`.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import AsyncIterator
 from functools import partial

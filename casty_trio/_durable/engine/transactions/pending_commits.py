@@ -1,7 +1,5 @@
 """The changes of one durable actor, from the end of a handler until their commit. There is no I/O here."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

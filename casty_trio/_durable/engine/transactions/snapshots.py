@@ -5,8 +5,6 @@ A snapshot is a stored value with further items: the fingerprint of the state's 
 update, each version of the program uses only its own snapshots.
 """
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Any
 

@@ -6,8 +6,6 @@ node has no requests. So after a restart of the database, all queries in a threa
 Django is not imported here. A program that does not use it pays for a look-up in `sys.modules`.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Generator
 from contextlib import contextmanager

@@ -5,8 +5,6 @@ are compared by their place. Outside of all classes, a place is *loose*: its val
 is loaded as that class, whatever the annotation says.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 import msgspec

@@ -1,7 +1,5 @@
 """Masks the secrets of encoded values where an error repeats them, as an HTTP error does with a key in its URL (M4)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import cast

@@ -1,7 +1,5 @@
 """Decodes stored values without the classes of the program, as plain data whose secrets are masked (M4)."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from typing import Final, cast

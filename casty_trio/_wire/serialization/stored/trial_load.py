@@ -1,7 +1,5 @@
 """Loads stored values with the types of a new release, to learn whether a `Change` harms them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from types import NoneType
 from typing import Any, Final, get_args, is_protocol

@@ -19,8 +19,6 @@ place, too, so it may have moved
 The values that hooks of the user's converter encode are not examined: their format belongs to the hooks.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Collection, Hashable, Iterable
 from contextlib import suppress

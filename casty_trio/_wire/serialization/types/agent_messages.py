@@ -4,8 +4,6 @@ They are dataclasses, but their fields change with most releases, and only pydan
 encoded as the JSON that pydantic-ai offers for storing them. This module imports it only after the program has done so.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from importlib import import_module
 from typing import Any, Final

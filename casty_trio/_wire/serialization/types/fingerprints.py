@@ -4,8 +4,6 @@ Snapshots store them. So a fingerprint contains only wire names, field names and
 of a type or the order of a union, which depend on the process and on the version of Python.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 from hashlib import sha256

@@ -4,8 +4,6 @@ A ``frozenset`` or ``dict`` would have to be copied for each change. Here, the v
 trie (Bagwell, "Ideal Hash Trees", 2001). A branch is a tuple of `WIDTH` nodes, and a leaf is a small dict.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Set as AbstractSet

@@ -7,8 +7,6 @@ A mark that decoders do not see, such as a longer header of a string, would be l
 value again.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final, get_args, get_origin
 
 import msgspec

@@ -4,8 +4,6 @@ They mirror `sqlite.run_changes`. `runs` has the rules for locks and plans. A fu
 events or cancel runs returns ``_touched``: the numbers of these runs, which its caller has to pass to ``casty_settle``.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from casty_trio._stores.age import AGE_COUNTER

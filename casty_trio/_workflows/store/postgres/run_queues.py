@@ -3,8 +3,6 @@
 They mirror `_workflows.store.sqlite.run_queues`. `_workflows.store.postgres.runs` has the rules for locks and plans.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from casty_trio._workflows.store.records import MAX_PAGE_BYTES, MAX_WOKEN

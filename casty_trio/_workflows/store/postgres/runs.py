@@ -9,8 +9,6 @@ server would look for a deadlock. The transaction then gives up all its locks, a
 it by a key, an array of keys, or the condition of one partial index.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final
 

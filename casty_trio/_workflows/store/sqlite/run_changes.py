@@ -1,7 +1,5 @@
 """Applies commands and commits to the runs in SQLite. `_workflows.store.tables` explains the columns."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Sequence
 from hashlib import sha256

@@ -1,7 +1,5 @@
 """Chooses the runs that a worker takes from SQLite. `_workflows.store.tables` explains stages, lines and FIFOs."""
 
-from __future__ import annotations
-
 import math
 import sqlite3
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """`SqliteRuns`: the `RunStore` of `SqliteStore` and `MemoryStore`."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass

@@ -8,8 +8,6 @@
 | postponed | as much time has passed as the failure took | ready |
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from casty_trio._actors.base_runtime import BaseRuntime

@@ -8,8 +8,6 @@
 | ``POLL`` | `POLL_INTERVAL` has passed, or `poll_soon` | immediately |
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sized
 from contextlib import closing

@@ -9,8 +9,6 @@
 If all nodes lose the store, nothing happens. A failover of the database must not fail the jobs with ``attempts=1``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from functools import partial
 from typing import Final

@@ -1,7 +1,5 @@
 """Checks that a node is still a member. The runs of a removed node belong to other nodes."""
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

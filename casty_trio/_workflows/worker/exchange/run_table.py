@@ -1,7 +1,5 @@
 """The runs that a node has in memory, and their tasks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final

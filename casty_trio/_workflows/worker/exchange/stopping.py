@@ -5,8 +5,6 @@
 3. The runs get `RELEASE_TIMEOUT` for their last commits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import closing
 from functools import partial

@@ -1,7 +1,5 @@
 """The time of the store, as a worker estimates it. All due times of runs are in this time."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Final

@@ -1,7 +1,5 @@
 """Decides whether an exchange takes runs, and for how many this node has room."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterable

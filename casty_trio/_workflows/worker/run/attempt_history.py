@@ -3,8 +3,6 @@
 It costs a commit before each attempt, so only the jobs with `WorkflowType.keeps_history` have it.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from casty_trio._workflows.records import MAX_HISTORY, AttemptRecord, WorkflowState

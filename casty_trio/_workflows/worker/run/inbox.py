@@ -4,8 +4,6 @@ A message stays in its row of events until ``run`` receives it, and the state on
 ``receive`` costs more in a long inbox.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from bisect import bisect_left, bisect_right

@@ -3,8 +3,6 @@
 A timer that was due before an event was stored goes before that event. So an outage changes the winner of no race (F4).
 """
 
-from __future__ import annotations
-
 import math
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """Decides at the end of each transaction whether a workflow ends, pauses, waits or starts steps, and fills in its commit."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Final

@@ -1,7 +1,5 @@
 """`ServedType`, which a worker passes to the runs of one workflow class."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """``manage.py casty_node``: the command ``casty-trio node`` with the database and the work of the project."""
 
-from __future__ import annotations
-
 import argparse
 import logging
 import os

@@ -4,8 +4,6 @@ A flush resets the primary keys, so an old task would change the new row that ge
 cannot do this safely: data migrations send the same signal to create their permissions.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from casty_trio.django._database import connection, execute, table
