@@ -17,11 +17,12 @@ from trio.lowlevel import in_trio_run, in_trio_task
 from casty_trio._base.event_loop.asyncio_loop import AsyncioLoop, AsyncioNursery, AsyncioParking, postpone_cancel_if
 from casty_trio._base.event_loop.clean_up import StopScope, allow_clean_up, forbid_clean_up
 from casty_trio._base.event_loop.host_task import HostTask
-from casty_trio._base.event_loop.interface import EventLoop, NativeTask, Nursery, Parking, WrappedCoroutine
+from casty_trio._base.event_loop.interface import Cancellable, EventLoop, NativeTask, Nursery, Parking, WrappedCoroutine
 from casty_trio._base.event_loop.isolated_task import IsolatedTask, new_isolated_task
 from casty_trio._base.event_loop.trio_loop import TrioLoop, TrioParking
 
 __all__ = [
+    "Cancellable",
     "EventLoop",
     "IsolatedTask",
     "NativeTask",

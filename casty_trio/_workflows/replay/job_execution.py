@@ -37,7 +37,7 @@ class JobExecution(Execution):
     def replay(
         self, now: float, *, is_new: bool = False, force: bool = False, accept_stored: bool = False
     ) -> Iterator[None]:
-        if is_new and len(self.journal.entries) == 1 and (request := self._try_request()) is not None:
+        if is_new and len(self.journal.entries) == 1 and not self._retired and (request := self._try_request()) is not None:
             self._enter(RUNNING)
             self.wanted[request] = None
             self._is_run_deferred = True

@@ -156,6 +156,7 @@ CASES = {
     "stop": Case(be_slow, "completed", action="stop"),
     "outage of the store": Case(be_slow, "completed", action="outage"),
     "full journal": Case(pack, "paused", {"journal_limit": 1}),
+    "retired step": Case(pack, "completed", {"retired": ["job"]}),
     "wrong result": Case(return_wrong_type, "paused"),
     "argument of another type": Case(take_other_type, "paused"),
     "argument with another name": Case(take_other_name, "paused", action="resume"),

@@ -97,7 +97,7 @@ MUTANTS = [
         "F4-fast-path",
         "a job that leaves its fast path does not find its step in the journal",
         "workflows/jobs/test_fast_path.py::test_job_is_the_same_without_its_fast_path",
-        ("JobExecution._catch_up", "StoredOperations(self.journal.entries, self._retired)", "self._stored"),
+        ("JobExecution._catch_up", "StoredOperations(self.journal.entries, self._retired)", "StoredOperations([], ())"),
     ),
     mutant(
         "F4-end",
