@@ -63,7 +63,7 @@ class Carried[T]:
                 )
             return default
         try:
-            return self._decode(encoded)
+            return encoded if self._type is str else self._decoder.decode(encoded)
         except ValueError, msgspec.MsgspecError:  # its text may repeat the value
             raise MissingValueError(f"this call carries a {self.name!r} that does not fit {self._type}") from None
 
@@ -78,9 +78,12 @@ class Carried[T]:
         if in_workflow():
             raise UsageError(f"a workflow carries the values of its start: set {self.name!r} there, or in a step")
         try:
-            encoded = value if self._type is str and isinstance(value, str) else to_json(value)
-            if self._decode(encoded) != value or (self._type is str and encoded is not value):
-                raise ValueError(f"this {type(value).__name__} would not arrive as an equal value")
+            if self._type is str and isinstance(value, str):
+                encoded: str = value
+            else:
+                encoded = to_json(value)
+                if self._type is str or self._decoder.decode(encoded) != value:
+                    raise ValueError(f"this {type(value).__name__} would not arrive as an equal value")
             encoded.encode()  # refuses lone surrogates
         except (TypeError, ValueError, msgspec.MsgspecError) as error:
             raise EncodeError(f"the value for {self.name!r} does not fit {self._type}: {error}") from error
@@ -98,9 +101,6 @@ class Carried[T]:
     @cached_property
     def _decoder(self) -> msgspec.json.Decoder[Any]:
         return json_decoder(self._type)  # at the first use, because annotations may name later classes
-
-    def _decode(self, encoded: str) -> object:
-        return encoded if self._type is str else self._decoder.decode(encoded)
 
 
 @final
