@@ -133,6 +133,9 @@ class ZoneTests:
     def _make_test(self, info: TypeInfo) -> ZoneTest:
         if info.kind is TypeKind.SCALAR:
             return _has_zoned_time
+        if info.kind is TypeKind.OPTIONAL:
+            test_value = self.test_for(info.parts[0])
+            return lambda values: test_value(filter(is_not_none, values))
         steps = [
             (self._selector(info, number), self.test_for(part))
             for number, part in enumerate(info.parts)
@@ -158,8 +161,6 @@ class ZoneTests:
                 return lambda values: chain.from_iterable(each.values() for each in values)
             case TypeKind.DICT | TypeKind.ITEMS:
                 return chain.from_iterable
-            case TypeKind.OPTIONAL:
-                return partial(filter, is_not_none)
             case _:  # a plain union has at most one member that is an array, and one that is a map
                 cls = self._inspector.info(info.parts[number]).cls
                 classes = (list, tuple, set, frozenset) if cls in (list, tuple, set, frozenset) else cls

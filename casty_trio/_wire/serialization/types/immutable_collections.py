@@ -8,7 +8,7 @@ import sys
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Set as AbstractSet
 from itertools import chain
-from typing import Any, Final, NamedTuple, cast
+from typing import Any, Final, NamedTuple
 
 BITS: Final = 5
 """The number of bits of a hash that select the child of a branch."""
@@ -149,7 +149,7 @@ class MapSnapshot(Mapping[str, Any]):
 
 def as_builtin(value: Any) -> Any:
     """Convert a `SetSnapshot` to a ``frozenset`` and a `MapSnapshot` to a ``dict``. Return other values unchanged."""
-    cls = type(cast("object", value))
+    cls: object = type(value)  # pyright: ignore[reportUnknownVariableType] # `cast` would cost a call
     if cls is MapSnapshot:
         return {name: as_builtin(each) for name, each in value.items()}
     return frozenset(value) if cls is SetSnapshot else value
