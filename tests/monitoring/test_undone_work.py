@@ -37,7 +37,7 @@ async def run_jobs(system: TestSystem, failed: int, completed: int) -> None:
 
 async def test_type_is_a_problem_while_its_recent_jobs_mostly_fail(monkeypatch: pytest.MonkeyPatch) -> None:
     """M6."""
-    monkeypatch.setattr("casty_trio._actors.metrics.meters.RECENT_ENDS", 30.0)
+    monkeypatch.setattr("casty_trio._workflows.meters.RECENT_ENDS", 30.0)
     async with TestSystem() as system, browser(system) as http:
         await run_jobs(system, failed=3, completed=2)
         await anyio.sleep(25)

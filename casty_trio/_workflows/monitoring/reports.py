@@ -6,7 +6,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from casty_trio._actors.metrics.meters import WorkflowMeter
 from casty_trio._actors.metrics.outcomes import STEP_OUTCOMES, WORKFLOW_ENDS
 from casty_trio._actors.metrics.report_builder import histogram, report_skipped_runs
 from casty_trio._actors.metrics.reports import (
@@ -16,6 +15,7 @@ from casty_trio._actors.metrics.reports import (
     WorkflowReport,
 )
 from casty_trio._cluster.remote.node import Node
+from casty_trio._workflows.meters import WorkflowMeter
 from casty_trio._workflows.monitoring.runs_view import RunsView
 from casty_trio._workflows.monitoring.stored_jobs import JobCounts
 from casty_trio._workflows.service import WorkflowService

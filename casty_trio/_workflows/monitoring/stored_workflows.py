@@ -18,7 +18,6 @@ from casty_trio._monitoring.stored_values import MAX_MESSAGE_LENGTH, MAX_STATE_L
 from casty_trio._stores.state_store import is_storable
 from casty_trio._stores.workflow_commands import RunQuery
 from casty_trio._wire.serialization.error_replies import Raised
-from casty_trio._wire.serialization.stored.secret_mask import SecretMask
 from casty_trio._wire.serialization.stored.state_codec import encode
 from casty_trio._workflows.handles.requests import FoundRun
 from casty_trio._workflows.monitoring.agent_steps import AgentSteps
@@ -39,6 +38,7 @@ from casty_trio._workflows.records import (
     workers_for,
 )
 from casty_trio._workflows.replay.execution import REMEDY
+from casty_trio._workflows.secret_mask import SecretMask
 from casty_trio._workflows.store.contract import RunStore
 from casty_trio._workflows.store.records import RunLookup, RunRow, WorkerRow
 from casty_trio._workflows.worker.run.step_retries import STEP_REMEDY

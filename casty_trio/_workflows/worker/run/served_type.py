@@ -3,9 +3,9 @@
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from casty_trio._actors.metrics.meters import WorkflowMeter
 from casty_trio._base.refs.ref import ActorRef
 from casty_trio._workflows.execution_factory import ExecutionFactory
+from casty_trio._workflows.meters import WorkflowMeter
 from casty_trio._workflows.workflow_type import WorkflowType
 
 
