@@ -21,13 +21,7 @@ from casty_trio._base.event_loop import current_time
 from casty_trio._base.failure_guards import catch_failures
 from casty_trio._durable.shared_data import storage
 from casty_trio._monitoring.dashboard_records import DashboardRecords
-from casty_trio._monitoring.inspector_results import (
-    EntityDetail,
-    EventDetail,
-    FailedMessages,
-    StoreDetail,
-    StoredType,
-)
+from casty_trio._monitoring.inspector_results import EntityDetail, EventDetail, FailedMessages, StoreDetail, StoredType
 from casty_trio._monitoring.requests import CheckSession, FormState, GetFailedMessages
 from casty_trio._monitoring.stored_values import MAX_STATE_LENGTH, bounded_value, message_detail
 from casty_trio._stores import system_records

@@ -25,7 +25,6 @@ from casty_trio._workflows.handles.search import FoundWorkflows, query_of
 from casty_trio._workflows.jobs.starter import RunStarter
 from casty_trio._workflows.schedules.access import Schedules
 from casty_trio._workflows.store.records import QueueLimits
-from casty_trio._workflows.workflow import options_of
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -66,7 +65,7 @@ class HandleFactory:
         return FoundWorkflows(self.runs, self.entities.runtime.env, query, {"prefix": prefix, **fields})
 
     def queues(self) -> Queues:
-        return Queues(self.runs, lambda cls: options_of(cls).queue, self.declared_queues)
+        return Queues(self.runs, self.declared_queues)
 
     def schedules(self) -> Schedules:
         return Schedules(self.entities, self.wait_declared)

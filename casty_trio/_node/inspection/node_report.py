@@ -7,11 +7,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from casty_trio._actors.metrics.report_builder import report_system
-from casty_trio._actors.metrics.reports import (
-    MemberReport,
-    NodeReport,
-    TypeReport,
-)
+from casty_trio._actors.metrics.reports import MemberReport, NodeReport, TypeReport
 
 if TYPE_CHECKING:
     from casty_trio._base.interfaces.events import ClusterState

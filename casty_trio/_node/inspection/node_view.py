@@ -18,13 +18,7 @@ from casty_trio._cluster.singletons.singleton import INSTANCE
 from casty_trio._durable.engine.durable_actor import DurableActor
 from casty_trio._durable.engine.kept.keeper import Keeper
 from casty_trio._monitoring import requests
-from casty_trio._monitoring.actor_activity import (
-    AT_LIMIT,
-    Activities,
-    first_messages,
-    message_text,
-    stack_of,
-)
+from casty_trio._monitoring.actor_activity import AT_LIMIT, Activities, first_messages, message_text, stack_of
 from casty_trio._monitoring.dashboard_records import Logouts, has_ended, remember_logout
 from casty_trio._monitoring.inspector_results import Activity, DeadLetterDetail, NetworkDetail, Value
 from casty_trio._monitoring.member_parts import MemberPart

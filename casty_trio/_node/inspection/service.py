@@ -21,13 +21,7 @@ from casty_trio._node.inspection.cluster_view import ClusterView
 from casty_trio._node.inspection.node_view import NodeView
 from casty_trio._node.runtime.workflows import reply_without_store
 from casty_trio._stores.state_store import StateStore
-from casty_trio.errors import (
-    ActorFailedError,
-    AskError,
-    OverloadedError,
-    RequestRefusedError,
-    UsageError,
-)
+from casty_trio.errors import ActorFailedError, AskError, OverloadedError, RequestRefusedError, UsageError
 
 if TYPE_CHECKING:
     from casty_trio._node.runtime.runtime import ClusterRuntime

@@ -28,13 +28,7 @@ from casty_trio._workflows.handle_factory import HandleFactory
 from casty_trio._workflows.handles.requests import REQUEST_TIMEOUT, AwaitEnd, RunReply, RunRequest
 from casty_trio._workflows.handles.stored_runs import UNSERVED, StoreCall, StoredRuns
 from casty_trio._workflows.hints import Hint
-from casty_trio.errors import (
-    AskError,
-    AskTimeoutError,
-    CastyError,
-    NotConnectedError,
-    StoreUnavailableError,
-)
+from casty_trio.errors import AskError, AskTimeoutError, CastyError, NotConnectedError, StoreUnavailableError
 
 IDLE_TIME: Final = 5.0
 """Seconds without a call after which the connection to the store is closed. A database allows only few connections."""

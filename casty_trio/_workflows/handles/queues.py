@@ -1,15 +1,16 @@
 """`Queues`, the value of ``system.queues``."""
 
 import builtins
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from datetime import UTC, datetime
 from types import EllipsisType
 from typing import Any
 
 from casty_trio._base.interfaces.workflow_handle import WorkflowOrJob
 from casty_trio._workflows.handles.requests import ChangeQueue, ListQueues, RunGateway
-from casty_trio._workflows.queue_options import Queue, QueueInfo, check_limit, check_stored_text
+from casty_trio._workflows.queue_options import QueueInfo, check_limit, check_stored_text
 from casty_trio._workflows.store.records import QueueChange, QueueLimits, QueueRow
+from casty_trio._workflows.workflow import options_of
 from casty_trio.errors import UnknownQueueError, UsageError
 
 
@@ -25,14 +26,11 @@ class Queues:
         1990
     """
 
-    __slots__ = ("_declared", "_queue_of", "_runs")
+    __slots__ = ("_declared", "_runs")
 
-    def __init__(
-        self, runs: RunGateway, queue_of: Callable[[Any], Queue | None], declared: Mapping[str, QueueLimits]
-    ) -> None:
+    def __init__(self, runs: RunGateway, declared: Mapping[str, QueueLimits]) -> None:
         self._declared = declared  # by this node; directly after `serve`, the store does not have them yet
         self._runs = runs
-        self._queue_of = queue_of
 
     async def info(self, queue: str | WorkflowOrJob[Any, Any], /) -> QueueInfo:
         """Return the limits of a queue, and the numbers of its workflows."""
@@ -100,7 +98,7 @@ class Queues:
         if isinstance(queue, str):
             check_stored_text("the name of a queue", queue)
             return queue, self._declared.get(queue)
-        if (declared := self._queue_of(queue)) is None or declared.name is None:
+        if (declared := options_of(queue).queue) is None or declared.name is None:
             raise UsageError(f"{queue.__name__} has no queue: add queue=Queue(limit=...) to the keywords of its class")
         return declared.name, QueueLimits(declared.limit, declared.limit_per_key)
 

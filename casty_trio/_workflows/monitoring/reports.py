@@ -8,12 +8,7 @@ from msgspec.structs import replace
 
 from casty_trio._actors.metrics.outcomes import STEP_OUTCOMES, WORKFLOW_ENDS
 from casty_trio._actors.metrics.report_builder import histogram, report_skipped_runs
-from casty_trio._actors.metrics.reports import (
-    NodeReport,
-    StepReport,
-    TypeReport,
-    WorkflowReport,
-)
+from casty_trio._actors.metrics.reports import NodeReport, StepReport, TypeReport, WorkflowReport
 from casty_trio._cluster.remote.node import Node
 from casty_trio._workflows.meters import WorkflowMeter
 from casty_trio._workflows.monitoring.runs_view import RunsView

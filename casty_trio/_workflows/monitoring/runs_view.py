@@ -8,12 +8,7 @@ from msgspec.structs import replace
 from casty_trio._actors.service_nursery import ServiceNursery
 from casty_trio._base.event_loop import current_time
 from casty_trio._durable.entities.gateway import EntityGateway
-from casty_trio._monitoring.inspector_results import (
-    EntityDetail,
-    QueueList,
-    ScheduleList,
-    Workflows,
-)
+from casty_trio._monitoring.inspector_results import EntityDetail, QueueList, ScheduleList, Workflows
 from casty_trio._monitoring.requests import GetSchedules, GetWorkflows
 from casty_trio._monitoring.store_view import COUNTING_TIME, READ_TIMEOUT, call_within
 from casty_trio._stores.state_store import StateStore

@@ -10,9 +10,7 @@ from casty_trio._base.env import Env
 from casty_trio._base.error_text import escaped
 from casty_trio._base.logs import Log
 from casty_trio._monitoring import requests
-from casty_trio._monitoring.inspector_results import (
-    Workflows,
-)
+from casty_trio._monitoring.inspector_results import Workflows
 from casty_trio._monitoring.member_parts import Gather, MemberPart, both
 from casty_trio._monitoring.requests import EncodedStart
 from casty_trio._stores.state_store import is_storable
