@@ -46,7 +46,7 @@ class Jam:
     @asynccontextmanager
     async def open(self) -> AsyncGenerator[None]:
         async with ClusteredActorSystem("app", store=self._store, settings=settings_for(self.bottleneck)) as self.node:
-            rates = services_of(self.node).workflows.limits.rates
+            rates = services_of(self.node).workflows.service.limits.rates
             rates.clock = lambda: 10.0 * len(self._starts.read_text()) * self._go.exists()  # a period for each start
             self.node.serve(self.job)
             if self.bottleneck == "rate":
@@ -67,14 +67,14 @@ class Jam:
         return handle
 
     async def poll(self) -> None:
-        worker = services_of(self.node).workflows.worker
+        worker = services_of(self.node).workflows.service.worker
         assert worker is not None
         await poll_store(worker)
 
     async def clear(self, count: int) -> str:
         """End the jam, and return the next ``count`` starts."""
         self._go.touch()
-        for line in services_of(self.node).workflows.limits.rates.lines.values():
+        for line in services_of(self.node).workflows.service.limits.rates.lines.values():
             line.wake()
         await eventually(lambda: len(self._starts.read_text().lstrip("-")) > count, within=30)
         return self._starts.read_text().lstrip("-#")[:count]
