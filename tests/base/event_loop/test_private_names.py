@@ -48,16 +48,14 @@ def defined_names(tree: ast.Module) -> set[str]:
     return names
 
 
-def test_only_three_modules_use_private_names() -> None:
-    """Trio has no public way to seed the order of its tasks. The other two modules give their reasons themselves."""
+def test_only_four_modules_use_private_names() -> None:
+    """Trio has no public way to seed the order of its tasks. The other modules give their reasons themselves."""
     trees = {str(path.relative_to(PACKAGE)): ast.parse(path.read_text("utf-8")) for path in PACKAGE.rglob("*.py")}
     own = set[str]().union(*map(defined_names, trees.values()), OF_OTHER_MODULES)
     found = {name: private for name, tree in trees.items() if (private := foreign_private_names(tree, own))}
     assert found == {
         "_base/event_loop/open_scopes.py": {"_cancel_status", "_nested_child_finished"},
         "testing/_virtual_clock.py": {"trio._core._run"},
-        "_workflows/loop/workflow_loop.py": {
-            *("_enter_task", "_leave_task", "_get_running_loop", "_set_running_loop"),
-            "trio._core._run.GLOBAL_RUN_CONTEXT",
-        },
+        "_base/event_loop/trio_loop.py": {"trio._core._run_context.GLOBAL_RUN_CONTEXT"},
+        "_workflows/loop/workflow_loop.py": {"_enter_task", "_leave_task", "_get_running_loop", "_set_running_loop"},
     }
