@@ -1,4 +1,4 @@
-"""Only three modules of the package use private names of Trio, asyncio or anyio."""
+"""Only four modules of the package use private names of Trio, asyncio or anyio."""
 
 import ast
 from pathlib import Path
