@@ -1,6 +1,6 @@
 """The program whose frames and stores are recorded. Add to it, but keep the names and fields that recordings contain."""
 
-from collections.abc import AsyncIterator, Generator
+from collections.abc import AsyncIterator, Callable, Generator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -17,6 +17,7 @@ from casty_trio import (
     Behavior,
     Behaviors,
     Call,
+    Carried,
     ClusterClient,
     ClusteredActorSystem,
     Entity,
@@ -24,6 +25,7 @@ from casty_trio import (
     Workflow,
     current_workflow,
     job,
+    kept,
     message,
     reentrant,
     step,
@@ -143,6 +145,28 @@ def send_invoice(order_id: int, *notes: str, language="en") -> str:  # type: ign
     if order_id == 13 and current_workflow().now().year == 2020:
         raise ConnectionError("the mail server is down")
     return f"invoice {order_id} in {language} with {list(notes)} for {TENANT.get()}"
+
+
+BUYER = Carried("buyer", str)
+
+
+@job(retention=FAR)
+async def thank() -> str:
+    return f"thank you, {BUYER.get()}"
+
+
+class Auction(Actor):
+    bids = kept(list[int])
+
+    def __init__(self, on_close: Callable[[str], object]) -> None:
+        self._on_close = on_close
+
+    async def bid(self, amount: int) -> None:
+        self.bids.append(amount)
+        self.ctx.schedule_kept("close", timedelta(days=1), self._close, "no further bid")
+
+    async def _close(self, reason: str) -> None:
+        self._on_close(f"{self.ctx.id} for {max(self.bids)}: {reason}")
 
 
 @message("shop.Add")

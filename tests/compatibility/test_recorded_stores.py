@@ -5,9 +5,10 @@ from collections.abc import AsyncIterator
 from contextlib import closing
 from pathlib import Path
 
+import anyio
 import pytest
 
-from casty_trio import ClusteredActorSystem, Cron
+from casty_trio import Behaviors, ClusteredActorSystem, Cron
 from casty_trio.workflows import add_middleware
 from tests.compatibility.shop import (
     FAR,
@@ -15,6 +16,7 @@ from tests.compatibility.shop import (
     RELEASES,
     Account,
     Approval,
+    Auction,
     Balance,
     Bonus,
     Checkout,
@@ -24,12 +26,15 @@ from tests.compatibility.shop import (
     as_tenant,
     ledger,
     send_invoice,
+    thank,
     total,
 )
 from tests.stores.postgres import new_database, query
 
 BEFORE = "reserved by the recorder, balance 5, in 2020"
 """The part of each result that comes from the recorded journal."""
+
+since_0_3 = pytest.mark.parametrize("recording", RELEASES[RELEASES.index("0.3.0") :], indirect=True)
 
 
 @pytest.fixture(params=RELEASES)
@@ -132,3 +137,17 @@ async def test_schedule_keeps_its_times_and_its_argument(system: ClusteredActorS
     gift = system.workflow(Packing, await system.schedules.trigger("yearly"))
     await gift.send(Approval(by="bob"))
     assert await gift.result() == "gift for bob"
+
+
+@since_0_3
+async def test_due_kept_timer_runs_with_its_value_and_its_argument(system: ClusteredActorSystem) -> None:
+    send, receive = anyio.create_memory_object_stream[str](1)
+    with send, receive:
+        system.spawn(Behaviors.sharded(Behaviors.of(Auction, send.send_nowait), num_shards=2))
+        assert await receive.receive() == "vase for 7: no further bid"
+
+
+@since_0_3
+async def test_waiting_job_keeps_the_value_of_its_caller(system: ClusteredActorSystem) -> None:
+    system.serve(thank)
+    assert await system.workflow(thank, "carried").result() == "thank you, ann"
