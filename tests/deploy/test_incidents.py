@@ -203,7 +203,7 @@ def test_frozen_node(cluster: WatchedCluster) -> None:
     node = cluster.nodes["node-3"]
     node.send_signal(signal.SIGSTOP)
     try:
-        cluster.assert_named("(silent|unreachable) node-3")  # until the others have removed it
+        cluster.assert_named("(silent|unreachable|lost) node-3")  # on a busy machine, the others may have removed it already
         assert "node-3 does not reply" in cluster.wait_for_alert("CastyNodeFrozenOrLost")["annotations"]["summary"]
     finally:
         node.kill()  # as the liveness probe would
