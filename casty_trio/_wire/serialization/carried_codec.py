@@ -10,13 +10,13 @@ import zlib
 from base64 import b64decode, b64encode
 from contextlib import suppress
 from functools import cached_property
-from hashlib import blake2b
 from threading import RLock
 from typing import Any, Final, NoReturn
 
 import msgspec
 
 from casty_trio._base.carried_values import MAX_CARRIED, TYPED_IN
+from casty_trio._base.hashes import blake2b
 from casty_trio._wire.serialization.codec import Codec, Versions
 from casty_trio._wire.serialization.json_values import from_json, json_decoder, to_json
 from casty_trio._wire.serialization.stored.annotation_codec import AnnotationCodec
