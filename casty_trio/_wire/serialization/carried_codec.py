@@ -10,7 +10,6 @@ import zlib
 from base64 import b64decode, b64encode
 from contextlib import suppress
 from functools import cached_property
-from threading import RLock
 from typing import Any, Final, NoReturn
 
 import msgspec
@@ -33,11 +32,13 @@ _decode_exact: Final = msgspec.msgpack.Decoder(tuple[Versions, bytes]).decode
 
 
 class CarriedCodec:
-    """Encodes the values of one `Carried`. It belongs to no system, so it knows no refs and no ``converter``."""
+    """Encodes the values of one `Carried`. It belongs to no system, so it knows no refs and no ``converter``.
+
+    Like a `Codec`, it serves only one thread at a time.
+    """
 
     def __init__(self, cls: Any) -> None:
         self._type = cls
-        self._lock = RLock()  # any thread may use a `Carried`
         codec = StateCodec(Codec(upcast=upcast_sent), lambda ref: None, _refuse_ref)
         self._argument = AnnotationCodec(codec, "__main__", "Carried", "value", cls)
 
@@ -46,10 +47,9 @@ class CarriedCodec:
         argument = self._argument
         if argument.versions is None and not (text := self._text_of(value)).startswith(NOT_JSON):
             return text, ""  # such as an id of 128 bits, which no argument can be
-        with self._lock:
-            body = argument.encode(value, check=True)
-            text = self._text_of(argument.decode(body, stored=True))
-            exact = encode((argument.versions or {}, argument.add_notes(body, defaults=True)))
+        body = argument.encode(value, check=True)
+        text = self._text_of(argument.decode(body, stored=True))
+        exact = encode((argument.versions or {}, argument.add_notes(body, defaults=True)))
         # Version 0.3.0 counts the exact form towards its limit. With the text as a dictionary, it takes little room.
         packer = zlib.compressobj(wbits=_WINDOW, memLevel=2, zdict=text.encode())
         return text, _hash(text) + b64encode(packer.compress(exact) + packer.flush()).decode()
@@ -62,17 +62,16 @@ class CarriedCodec:
                 return text
         return NOT_JSON + text
 
-    def decode(self, text: str, exact: str, *, is_stored: bool = False) -> Any:
+    def decode(self, text: str, exact: str, is_stored: bool) -> Any:
         """Return the value, as a sent or a stored argument is decoded. Raises `DecodeError`."""
         try:
             if not exact.startswith(_hash(text)):
                 return self._decode_text(text, is_typed_in=exact == TYPED_IN)
             packed = b64decode(exact.removeprefix(_hash(text)))
             versions, stored = _decode_exact(zlib.decompressobj(_WINDOW, text.encode()).decompress(packed, 8 * MAX_CARRIED))
-            with self._lock:
-                if is_stored:
-                    return self._argument.load_argument(stored)
-                return self._argument.decode(self._argument.without_notes(stored), versions=versions)
+            if is_stored:
+                return self._argument.load_argument(stored)
+            return self._argument.decode(self._argument.without_notes(stored), versions=versions)
         except DecodeError:
             raise
         except (ValueError, RecursionError, zlib.error, msgspec.MsgspecError) as error:  # its text may repeat the value
