@@ -10,8 +10,8 @@ from casty_trio._cli.entity_details import entity_lines
 from casty_trio.errors import StepFailedError
 from casty_trio.testing import TestSystem
 from tests.helpers.event_loops import long_on_asyncio
+from tests.monitoring.workflows.test_jobs import metric, problems
 from tests.web.dashboard.test_pages import addresses, browser, words
-from tests.workflows.monitoring.test_jobs import metric, problems
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]
 

@@ -15,12 +15,12 @@ from playwright.sync_api import Page, expect
 from casty_trio import Every
 from casty_trio.errors import ActorFailedError
 from tests.helpers.browser import page as page
+from tests.monitoring.workflows.jobs import Nightly, Scan
 from tests.stores.postgres import crash, postgres_server
 from tests.web.dashboard.mail import run_job, send_invoice, send_reminder
 from tests.web.dashboard.nodes import TOKEN, Nodes, running_nodes
 from tests.web.dashboard.program import HOSTILE_IDS, Note
 from tests.web.dashboard.proxy import proxy_to
-from tests.workflows.monitoring.jobs import Nightly, Scan
 
 pytestmark = pytest.mark.servers
 
@@ -146,7 +146,7 @@ def test_a_member_is_drained_after_a_confirmation(nodes: Nodes, page: Page) -> N
 
 
 def test_typed_limit_outlasts_updates_and_the_pages_of_jobs_fit_a_phone(tmp_path: Path, page: Page) -> None:
-    with running_nodes(tmp_path, 1, "tests.workflows.monitoring.jobs:serve_all") as node:
+    with running_nodes(tmp_path, 1, "tests.monitoring.workflows.jobs:serve_all") as node:
         log_in(page, node)
         url, queues = node.urls["n1"], page.get_by_role("region", name="Queues")
         findings = watch(page, url)
@@ -284,7 +284,7 @@ def test_store_that_is_away_and_paused_updates_are_named(node: Nodes, page: Page
 def test_double_click_and_logout_count_on_all_nodes_of_a_postgres_store(tmp_path: Path, page: Page) -> None:
     with (
         postgres_server(fsync=False) as server,
-        running_nodes(tmp_path, 2, "tests.workflows.monitoring.jobs:serve_all", server.get_uri()) as nodes,
+        running_nodes(tmp_path, 2, "tests.monitoring.workflows.jobs:serve_all", server.get_uri()) as nodes,
     ):
         page.goto(f"{nodes.urls['n1']}login")
         page.get_by_label("Admin token").fill(TOKEN)
@@ -307,7 +307,7 @@ def test_double_click_and_logout_count_on_all_nodes_of_a_postgres_store(tmp_path
 
 
 def test_question_about_limits_refuses_a_typo_forgets_it_and_keeps_the_focus(tmp_path: Path, page: Page) -> None:
-    with running_nodes(tmp_path, 1, "tests.workflows.monitoring.jobs:serve_all") as node:
+    with running_nodes(tmp_path, 1, "tests.monitoring.workflows.jobs:serve_all") as node:
         log_in(page, node)
         page.goto(f"{node.urls['n1']}queues")
         limit, question = page.get_by_label("In the whole cluster"), page.get_by_role("dialog")
@@ -359,7 +359,7 @@ def test_second_tap_of_a_double_tap_neither_confirms_nor_closes_the_question(nod
 @pytest.fixture
 def scans(tmp_path: Path, page: Page) -> Iterator[Nodes]:
     """A node whose queue has the limit 2, and 5 for each key. The page shows it."""
-    with running_nodes(tmp_path, 1, "tests.workflows.monitoring.jobs:serve_all") as node:
+    with running_nodes(tmp_path, 1, "tests.monitoring.workflows.jobs:serve_all") as node:
         log_in(page, node)
         page.goto(f"{node.urls['n1']}queues")
         yield node
@@ -399,7 +399,7 @@ def test_page_of_a_frozen_node_is_offline_after_five_seconds(node: Nodes, page: 
 def test_outage_of_postgres_is_a_problem_and_refuses_an_action_until_it_ends(tmp_path: Path, page: Page) -> None:
     with (
         postgres_server(fsync=False) as server,
-        running_nodes(tmp_path, 1, "tests.workflows.monitoring.jobs:serve_all", server.get_uri()) as node,
+        running_nodes(tmp_path, 1, "tests.monitoring.workflows.jobs:serve_all", server.get_uri()) as node,
     ):
         log_in(page, node)
         page.goto(node.urls["n1"])
@@ -419,7 +419,7 @@ def test_outage_of_postgres_is_a_problem_and_refuses_an_action_until_it_ends(tmp
 
 
 def test_login_action_and_wrong_address_stay_under_the_prefix_of_a_proxy(tmp_path: Path, page: Page) -> None:
-    with running_nodes(tmp_path, 1, "tests.workflows.monitoring.jobs:serve_all") as node, proxy_to(node.urls["n1"]) as url:
+    with running_nodes(tmp_path, 1, "tests.monitoring.workflows.jobs:serve_all") as node, proxy_to(node.urls["n1"]) as url:
         findings = watch(page, url)
         page.goto(url)
         page.get_by_label("Admin token").fill(TOKEN)

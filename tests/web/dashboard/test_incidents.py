@@ -11,9 +11,9 @@ import pytest
 from casty_trio import Actor, Behaviors, kept, web
 from casty_trio.testing import Simulation
 from tests.cluster.membership.simulated_clusters import cluster, run
+from tests.monitoring.workflows.jobs import Scan
 from tests.web.dashboard.program import Note
 from tests.web.dashboard.test_pages import BASE, PAGES, addresses, attempt, browser, dashboard, export, words
-from tests.workflows.monitoring.jobs import Scan
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]
 

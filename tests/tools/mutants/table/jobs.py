@@ -38,7 +38,7 @@ MUTANTS = [
     mutant(
         "J1-lock",
         "a take does not lock its queue",
-        "workflows/store/test_races.py::test_take_under_way_keeps_other_workers_out_of_its_queue_but_no_start",
+        "stores/runs/test_races.py::test_take_under_way_keeps_other_workers_out_of_its_queue_but_no_start",
         ("QUOTAS", "pg_try_advisory_xact_lock({QUEUE_LOCKS}, hashtext(_name))", "true"),
     ),
     mutant(
@@ -62,7 +62,7 @@ MUTANTS = [
     mutant(
         "J2-skipped-queue",
         "a node takes the runs of a queue that it has not chosen",
-        "workflows/store/test_contract.py::test_run_in_a_skipped_queue_is_left_to_other_workers",
+        "stores/runs/test_contract.py::test_run_in_a_skipped_queue_is_left_to_other_workers",
         ("RunTaker._has_room", "run.queue in self._take.skipped_queues", "False"),
     ),
     mutant(
@@ -90,7 +90,7 @@ MUTANTS = [
     mutant(
         "J4-paused-child",
         "only the parent of a paused child is examined",
-        "workflows/monitoring/test_held_up_workflows.py::test_paused_child_is_a_problem_of_the_queue_and_the_schedule",
+        "monitoring/workflows/test_held_up_workflows.py::test_paused_child_is_a_problem_of_the_queue_and_the_schedule",
         ("find_paused_children", "range(MAX_GENERATIONS)", "range(1)"),
     ),
     mutant(
@@ -114,25 +114,25 @@ MUTANTS = [
     mutant(
         "J4-take-bytes",
         "a take reads arguments of any size",
-        "workflows/store/test_bounds.py::test_take_ends_at_its_size",
+        "stores/runs/test_bounds.py::test_take_ends_at_its_size",
         ("RunTaker._size_of", "int(size)", "0"),
     ),
     mutant(
         "J4-read-bytes",
         "an exchange reads events of any size",
-        "workflows/store/test_bounds.py::test_large_events_come_in_pages",
+        "stores/runs/test_bounds.py::test_large_events_come_in_pages",
         ("SqlRuns._read_held", "MAX_PAGE_BYTES // len(numbers)", "NO_LIMIT"),
     ),
     mutant(
         "J4-fan-out-writes",
         "each reply writes the row of its recipient",
-        "workflows/store/test_cost.py::test_fan_out_writes_its_parent_once",
+        "stores/runs/test_cost.py::test_fan_out_writes_its_parent_once",
         ("CHANGE_FUNCTIONS", "EVENTS", "EVENTS.replace('RETURN ARRAY[_number]', 'RETURN casty_settle(ARRAY[_number])')"),
     ),
     mutant(
         "J4-join-backlog",
         "a join reads all runs with a key",
-        "workflows/store/test_cost.py::test_job_reads_no_backlog",
+        "stores/runs/test_cost.py::test_job_reads_no_backlog",
         ("SqlRuns.register", "await self._has_unserved_head(name)", "True"),
     ),
     mutant(
@@ -255,7 +255,7 @@ MUTANTS = [
     mutant(
         "J13",
         "a batch whose reply was lost runs again",
-        "workflows/client/test_runs.py::test_batch_whose_confirmation_is_lost_runs_once",
+        "client/workflows/test_runs.py::test_batch_whose_confirmation_is_lost_runs_once",
         ("_repeatable_start", "repeatable(...)", "command"),
     ),
     mutant(
@@ -267,7 +267,7 @@ MUTANTS = [
     mutant(
         "J14",
         "a run absorbs a start although its cancellation is in the outbox",
-        "workflows/store/test_contract.py::test_run_whose_cancellation_is_in_the_outbox_absorbs_no_start",
+        "stores/runs/test_contract.py::test_run_whose_cancellation_is_in_the_outbox_absorbs_no_start",
         ("RunChanges._absorb", "not has_commands", "True"),
     ),
     mutant(

@@ -24,7 +24,7 @@ MUTANTS = [
     mutant(
         "M2-workflow",
         "a workflow forgets the trace of its start",
-        "workflows/monitoring/test_workflows.py::test_steps_and_calls_belong_to_the_trace_of_the_start_also_on_the_next_node",
+        "monitoring/workflows/test_workflows.py::test_steps_and_calls_belong_to_the_trace_of_the_start_also_on_the_next_node",
         ("RunHandle._start", "runtime.tracer.current()", "None"),
     ),
     mutant(

@@ -61,7 +61,7 @@ MUTANTS = [
     mutant(
         "F2-repeated",
         "a call of a handle whose reply was lost takes effect again",
-        "workflows/client/test_runs.py::test_message_whose_confirmation_is_lost_arrives_once",
+        "client/workflows/test_runs.py::test_message_whose_confirmation_is_lost_arrives_once",
         ("repeatable", "env.token(16).hex()", "''"),
     ),
     mutant(

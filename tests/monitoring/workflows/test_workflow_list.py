@@ -16,7 +16,7 @@ from casty_trio.errors import RequestRefusedError, SettingsError
 from casty_trio.stores import MemoryStore
 from casty_trio.testing import TestSystem
 from tests.helpers.event_loops import long_on_asyncio
-from tests.workflows.monitoring.test_workflows import browser
+from tests.monitoring.workflows.test_workflows import browser
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock"), long_on_asyncio]
 

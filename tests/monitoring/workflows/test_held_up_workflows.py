@@ -8,8 +8,8 @@ import pytest
 from casty_trio import Backoff, Every, Queue, Workflow, step
 from casty_trio.testing import TestSystem
 from tests.helpers.event_loops import long_on_asyncio
+from tests.monitoring.workflows.test_jobs import SAMPLED
 from tests.web.dashboard.test_pages import browser, words
-from tests.workflows.monitoring.test_jobs import SAMPLED
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]
 

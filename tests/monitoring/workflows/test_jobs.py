@@ -19,9 +19,9 @@ from casty_trio.errors import RequestRefusedError, SettingsError
 from casty_trio.stores import MemoryStore
 from casty_trio.testing import TestSystem
 from tests.helpers.event_loops import long_on_asyncio
+from tests.monitoring.workflows.jobs import Nightly, Scan
 from tests.web.dashboard.program import HOSTILE_IDS
 from tests.web.dashboard.test_pages import addresses, browser, words
-from tests.workflows.monitoring.jobs import Nightly, Scan
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock"), long_on_asyncio]
 

@@ -6,8 +6,8 @@ import pytest
 from casty_trio import ApplicationError, Every, Workflow
 from casty_trio.testing import TestSystem
 from tests.helpers.event_loops import long_on_asyncio
+from tests.monitoring.workflows.test_jobs import SAMPLED
 from tests.web.dashboard.test_pages import browser, words
-from tests.workflows.monitoring.test_jobs import SAMPLED
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock"), long_on_asyncio]
 
