@@ -1,0 +1,1 @@
+"""Kept values in the memory of a cluster: `ClusterMemory`."""
