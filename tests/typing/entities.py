@@ -33,6 +33,7 @@ class Account(Entity[Balance]):
         self.ctx.tell(other.deposit, 1)
         self.ctx.tell(other.deposit, amount=1, note="rent")
         self.ctx.schedule("interest", 60, self.deposit, 1)
+        assert_type(self.ctx.is_scheduled("interest"), bool)
         self.ctx.schedule("interest", timedelta(days=1), self.deposit, 1, note="interest")
         self.ctx.schedule("interest", datetime(2040, 1, 1, tzinfo=UTC), self.deposit, 1)
 

@@ -41,6 +41,7 @@ class Auction(Actor):
 
     async def open(self) -> None:
         self.ctx.schedule_kept("close", timedelta(days=1), self._close, "over")
+        assert_type(self.ctx.is_scheduled("close"), bool)
         self.ctx.schedule_kept("close", self.ctx.now(), self._close, reason="over")
         self.ctx.schedule_kept("close", Every(minutes=5), self._close, "over")
         self.ctx.schedule_kept("close", Cron("0 2 * * *"), self._close, "over")

@@ -353,6 +353,12 @@ MUTANTS = [
         ("KeptTimers._start_call", "return True", "return self.end_call(item.message, None) or True"),
     ),
     mutant(
+        "D19-scheduled",
+        "a restarted object does not find its kept timers",
+        "durable/entities/test_is_scheduled.py::test_restarted_object_starts_with_the_timers_of_its_last_save",
+        ("KeptTimers._exists", "self._row.saved_timers", "self._timers"),
+    ),
+    mutant(
         "D19-poison",
         "a kept timer kills one node after the other",
         "durable/engine/test_kept_timers.py::test_timer_that_kills_its_process_is_set_aside",
