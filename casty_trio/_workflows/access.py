@@ -39,7 +39,7 @@ class WorkflowAccess(EntityAccess):
     @property
     @abstractmethod
     def _workflows(self) -> HandleFactory:
-        """Its first use may load `_workflows`."""
+        """Its first use may import the rest of this folder."""
 
     def job[**P, R](
         self,
