@@ -6,9 +6,10 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
-from casty_trio import Actor, Behaviors, ClusterClient, ClusteredActorSystem, kept, reentrant
+from casty_trio import Actor, ActorRef, Behaviors, ClusterClient, ClusteredActorSystem, kept, reentrant, resource
+from casty_trio.settings import ShardingSettings
 from casty_trio.stores import MemoryStore
-from casty_trio.testing import Simulation, simulate
+from casty_trio.testing import SimulatedCluster, Simulation, simulate
 
 
 class Room(Actor):
@@ -155,6 +156,82 @@ def test_remembered_actor_keeps_its_changes_when_its_node_loses_the_store():
             return await room.post("second")
 
     assert simulate(scenario, seed=1).value == ["first", "second"]
+
+
+@pytest.mark.parametrize("is_before_join", [True, False], ids=["before the join", "during the stop"])
+def test_join_moves_no_unsaved_value_while_its_node_lacks_the_store(is_before_join):
+    """D17."""
+    outages = []
+
+    class Hall(Room):
+        def __init__(self, lose_store) -> None:
+            self._lose_store = lose_store
+
+        @resource
+        async def _door(self) -> AsyncIterator[None]:
+            yield
+            self._lose_store()
+
+    async def scenario(sim):
+        def lose_store():
+            if not outages:
+                outages.append(sim.host("node-1").lose_store())
+
+        def start(node):
+            on_stop = lose_store if node.node_id == "node-1" else lambda: None
+            node.spawn(Behaviors.sharded(Behaviors.of(Hall, on_stop), num_shards=6))
+
+        async with SimulatedCluster(sim, start, nodes=2, settings=ShardingSettings(leave_timeout=6)) as nodes:
+            halls = [nodes.nodes["node-2"].proxy(Hall, str(number)) for number in range(12)]
+            for hall in halls:
+                await hall.post("first")
+            if is_before_join:
+                lose_store()
+                await trio.sleep(2)
+            async with trio.open_nursery() as joining:
+                joining.start_soon(nodes.start, "node-3")
+                await trio.sleep(12)
+                outages[0]()
+            return [await hall.post("second") for hall in halls]
+
+    assert simulate(scenario, seed=1).value == [["first", "second"]] * 12
+
+
+class Lot(Actor):
+    best = kept(int)
+
+    def __init__(self, work: str, seller: ActorRef[object]) -> None:
+        self._work = work
+        self._seller = seller
+
+    async def on_start(self) -> None:
+        if self._work == "timer":
+            self.ctx.schedule("close", 600, self.bid)
+        elif self._work == "child":
+            self.ctx.spawn(Behaviors.ignore())
+        elif self._work == "watch":
+            self.ctx.watch(self._seller)
+
+    async def bid(self) -> None:
+        self.best += 1
+
+
+@pytest.mark.parametrize("work", ["timer", "child", "watch", "none"])
+def test_actor_starts_again_if_a_rebalance_has_stopped_its_own_work(work):
+    """D17."""
+
+    def start(node):
+        node.spawn(Behaviors.sharded(Behaviors.of(Lot, work, node.spawn(Behaviors.ignore())), num_shards=2))
+
+    async def scenario(sim):
+        async with SimulatedCluster(sim, start, nodes=1) as nodes:
+            for name in "abde":  # two for each shard
+                await nodes.nodes["node-1"].proxy(Lot, name).bid()
+            await nodes.start("node-2")
+            await trio.sleep(1)
+            return [node.report().type("Lot").running for node in nodes.nodes.values()]
+
+    assert simulate(scenario, seed=1).value == [2, 0 if work == "none" else 2]
 
 
 def test_client_finds_kept_values():
