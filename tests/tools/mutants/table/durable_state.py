@@ -58,6 +58,12 @@ MUTANTS = [
         ("EntityChildren._outage_error", "persistence.refusal_of_new_entity(slot)", "None"),
     ),
     mutant(
+        "D5-commits",
+        "asks fill the memory while only commits fail",
+        "durable/engine/test_long_outage.py::test_ask_starts_no_further_entity_while_only_commits_fail",
+        ("PersistenceService.has_backlog", "len(self.committer.changed_actors)", "0"),
+    ),
+    mutant(
         "D5-short",
         "a short outage refuses asks",
         "durable/engine/test_long_outage.py::test_other_ask_waits_for_the_store",
@@ -329,6 +335,24 @@ MUTANTS = [
         ("Keeper.save", "row.loss is not None", "False"),
     ),
     mutant(
+        "D17-join",
+        "a join takes unsaved values from a node without the store",
+        "durable/engine/test_kept_moves.py::test_join_moves_no_unsaved_value_while_its_node_lacks_the_store",
+        ("Region._waits_for_saves", "self.shards.has_unsaved_values(shard)", "False"),
+    ),
+    mutant(
+        "D17-own-work",
+        "a join ends the timers and tasks of kept actors",
+        "durable/engine/test_kept_moves.py::test_actor_starts_again_if_a_rebalance_has_stopped_its_own_work",
+        ("LocalShards._needs_restart", "entity.cell.body.keeper is not NO_KEEPER", "False"),
+    ),
+    mutant(
+        "D17-hook",
+        "an exception takes changes back without a strategy",
+        "durable/engine/test_kept_faults.py::test_exception_of_on_terminated_rolls_back_only_with_a_strategy",
+        ("Keeper.on_failed", "bool(self._cell.behavior.blueprint.strategies)", "True"),
+    ),
+    mutant(
         "D18",
         "the value of a stopped actor never expires",
         "durable/engine/test_kept_expiry.py::test_unused_value_leaves_the_store_without_a_new_object",
@@ -357,6 +381,24 @@ MUTANTS = [
         "a restarted object does not find its kept timers",
         "durable/entities/test_is_scheduled.py::test_restarted_object_starts_with_the_timers_of_its_last_save",
         ("KeptTimers._exists", "self._row.saved_timers", "self._timers"),
+    ),
+    mutant(
+        "D19-rollback",
+        "a class without a kept attribute deletes the stored timers",
+        "durable/engine/test_kept_timers.py::test_timer_waits_during_a_rollback_to_a_class_without_kept",
+        ("StoredMessageDelivery.take", "not cell.body.is_object", "True"),
+    ),
+    mutant(
+        "D19-stopped",
+        "the search skips an actor that has ended with an unread notice",
+        "durable/engine/test_kept_timers.py::test_timer_is_on_time_after_its_actor_has_stopped_itself",
+        ("PersistenceService._remove_actor", "self.messages.on_read(key)", "pass"),
+    ),
+    mutant(
+        "D19-turns",
+        "due timers starve at the limit of their method",
+        "durable/engine/test_kept_timers.py::test_due_timers_and_waiting_calls_take_turns_at_the_limit",
+        ("ReentrantCalls._end", "not was_kept_timer", "False"),
     ),
     mutant(
         "D19-poison",
