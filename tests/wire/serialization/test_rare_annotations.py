@@ -4,11 +4,13 @@ from dataclasses import dataclass, make_dataclass
 from datetime import UTC, datetime
 from typing import Any, NotRequired, Unpack
 
+import msgspec
 import pytest
 from pydantic import FutureDatetime
 from typing_extensions import ReadOnly, TypedDict  # noqa: UP035 - ``extra_items=`` needs Python 3.15
 
 from casty_trio._wire.serialization.codec import Codec
+from casty_trio._wire.serialization.json_values import from_json
 from casty_trio.errors import DecodeError, EncodeError, UnsupportedTypeError
 from tests.wire.serialization.generated_messages import read_ref, write_ref
 from tests.wire.serialization.stored import reloaded, state_codec
@@ -89,3 +91,20 @@ def test_future_datetime_that_has_passed_is_loaded_but_not_received() -> None:
     codec = Codec()
     with pytest.raises(DecodeError, match="not a valid"):
         codec.decode(*codec.encode(offer, write_ref), read_ref)
+
+
+@dataclass
+class Atlas:
+    pages: dict[int, list[Places | None]]
+
+
+@pytest.mark.parametrize("decode", [msgspec.Raw, msgspec.json.decode], ids=["raw", "decoded"])
+def test_json_keeps_the_extra_items_of_a_typed_dict_at_any_depth(decode: Any) -> None:
+    json = '{"pages": {"1": [null, {"name": "a", "home": {"x": 1}}]}}'
+    assert from_json(decode(json), Atlas) == Atlas({1: [None, {"name": "a", "home": Point(1)}]})
+
+
+@pytest.mark.parametrize(("item", "error"), [("5", "Expected `object`"), ('{"x": 1, "y": 2}', "has no field 'y'")])
+def test_extra_item_in_json_has_to_fit_its_type(item: str, error: str) -> None:
+    with pytest.raises(ValueError, match=error):
+        from_json(msgspec.Raw(f'{{"name": "a", "home": {item}}}'), Places)
