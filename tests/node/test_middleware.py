@@ -4,6 +4,7 @@ import functools
 import secrets
 from collections.abc import AsyncIterator
 from contextlib import suppress
+from typing import override
 
 import anyio
 import pytest
@@ -385,6 +386,33 @@ async def test_override_without_the_decorator_is_refused(base):
         async def _check(self, call): ...
 
     await assert_refused(Open, "needs @middleware, too")
+
+
+@BASES
+async def test_middleware_with_the_name_of_an_inherited_one_is_refused(base):
+    """L45."""
+
+    class Open(OnlyAnn, base):
+        @middleware
+        async def _check(self, call): ...
+
+    await assert_refused(Open, "mark it with @typing.override")
+
+
+@pytest.mark.parametrize("decorators", [(middleware, override), (override, middleware)], ids=["below", "above"])
+async def test_middleware_with_override_replaces_the_inherited_one(decorators):
+    outer, inner = decorators
+
+    class Open(OnlyAnn, Actor):
+        @outer
+        @inner
+        async def _check(self, call): ...
+
+        async def read(self) -> str:
+            return "open"
+
+    async with TestSystem() as system:
+        assert await (await system.start(Open)).read() == "open"
 
 
 @BASES

@@ -1,34 +1,39 @@
 """Encodes the value of a `Carried` as an argument of its type (L44).
 
-A value has a *text*, which is JSON: people type it and read it in logs, and version 0.3.0 has nothing else. If the value
-contains a class, or JSON would change it, it also has an *exact form*: the stored form of an argument, with its versions.
+A value travels as two strings. Its *text* is JSON: people type it and read it in logs, and version 0.3.0 has nothing else.
+Its *exact form* has three parts, with spaces between them:
 
-A node of 0.3.0 passes the exact form on even if it has replaced the text. So the exact form starts with a hash of its text.
+1. A hash of the text, because a node of 0.3.0 passes the exact form on even if it has replaced the text.
+2. A hash of the type, if the text says all about the value. A reader with that type decodes only the text, which is faster.
+3. The value as an argument, in Base64: the versions of its classes, its `ClassNotes`, and its compressed body. If the text
+   says all, the body is the text as MessagePack, and is left out.
 """
 
 import zlib
-from base64 import b64decode, b64encode
+from binascii import a2b_base64, b2a_base64
 from contextlib import suppress
 from functools import cached_property
+from hashlib import sha256
 from typing import Any, Final, NoReturn
 
 import msgspec
 
-from casty_trio._base.carried_values import MAX_CARRIED, TYPED_IN
-from casty_trio._base.hashes import blake2b
-from casty_trio._wire.serialization.codec import Codec, Versions
+from casty_trio._base.carried_values import MAX_CARRIED, NOT_JSON, TYPED_IN
+from casty_trio._wire.serialization.codec import Codec, Versions, describe_without_value
 from casty_trio._wire.serialization.json_values import from_json, json_decoder, to_json
 from casty_trio._wire.serialization.stored.annotation_codec import AnnotationCodec
+from casty_trio._wire.serialization.stored.layouts import TypeLayout, layout_of
 from casty_trio._wire.serialization.stored.state_codec import StateCodec, encode
 from casty_trio._wire.serialization.stored.versions import upcast_sent
-from casty_trio.errors import DecodeError
+from casty_trio.errors import DecodeError, EncodeError
 
-NOT_JSON: Final = "~"
-"""The start of a text that version 0.3.0 would misread. So it refuses the value."""
+_HAS_BODY: Final = " - "
+"""The second part of an exact form that has a body, with its spaces."""
 
 _WINDOW: Final = -14  # 16 KiB, without a header
+_MAX_BODY: Final = 16 * MAX_CARRIED
 
-_decode_exact: Final = msgspec.msgpack.Decoder(tuple[Versions, bytes]).decode
+_decode_argument: Final = msgspec.msgpack.Decoder(tuple[Versions, bytes, bytes]).decode
 
 
 class CarriedCodec:
@@ -39,54 +44,89 @@ class CarriedCodec:
 
     def __init__(self, cls: Any) -> None:
         self._type = cls
-        codec = StateCodec(Codec(upcast=upcast_sent), lambda ref: None, _refuse_ref)
-        self._argument = AnnotationCodec(codec, "__main__", "Carried", "value", cls)
+        self._codec = Codec(upcast=upcast_sent)
+        state_codec = StateCodec(self._codec, lambda ref: None, _refuse_ref)
+        self._argument = AnnotationCodec(state_codec, "__main__", "Carried", "value", cls)
+        self._is_native = self._codec.inspector.native(self._argument.field_type)
+        self._type_hash = _hash(f"{self._codec.fingerprint([cls])} {self._argument.versions}")
+        self._short_form = ""
 
     def encode(self, value: object) -> tuple[str, str]:
-        """Return the text and the exact form, which is empty if the text is enough. Raises `EncodeError`."""
-        argument = self._argument
-        if argument.versions is None and not (text := self._text_of(value)).startswith(NOT_JSON):
-            return text, ""  # such as an id of 128 bits, which no argument can be
-        body = argument.encode(value, check=True)
-        text = self._text_of(argument.decode(body, stored=True))
-        exact = encode((argument.versions or {}, argument.add_notes(body, defaults=True)))
-        # Version 0.3.0 counts the exact form towards its limit. With the text as a dictionary, it takes little room.
-        packer = zlib.compressobj(wbits=_WINDOW, memLevel=2, zdict=text.encode())
-        return text, _hash(text) + b64encode(packer.compress(exact) + packer.flush()).decode()
+        """Return the text and the exact form. Raises `EncodeError`."""
+        text = self._text_of(value)
+        is_json = not text.startswith(NOT_JSON)
+        try:
+            body = self._argument.encode(value)
+        except EncodeError as error:
+            # MessagePack has no integers of 128 bits, such as trace ids. Their text is enough.
+            if is_json and isinstance(error.__cause__, OverflowError):
+                return text, ""
+            raise
+
+        # The text has come back as an equal value, so a body that says the same needs no check.
+        if is_json and self._is_native and body == _body_of(text):
+            if self._argument.versions or not self._short_form:  # only with upcasters, it depends on the value
+                self._short_form = f"{self._type_hash} {self._pack(body, b'')}"
+            return text, f"{_checksum(text)} {self._short_form}"
+
+        # Version 0.3.0 counts the exact form towards its limit. With the text as a dictionary, the body takes little room.
+        compressor = zlib.compressobj(wbits=_WINDOW, memLevel=2, zdict=text.encode())
+        compressed = compressor.compress(self._argument.encode(value, check=True)) + compressor.flush()
+        return text, f"{_hash(text)}{_HAS_BODY}{self._pack(body, compressed)}"
+
+    def _pack(self, body: bytes, compressed: bytes) -> str:
+        notes = self._argument.add_notes(body, defaults=True).removesuffix(body)
+        return b2a_base64(encode((self._argument.versions or {}, notes, compressed)), newline=False).decode()
+
+    def decode(self, text: str, exact: str, is_stored: bool, validate: bool) -> Any:
+        """Return the value, as a sent or a stored argument is decoded. Raises `DecodeError`.
+
+        ``validate`` is whether the validators of models run for a stored value.
+        """
+        try:
+            if not exact.startswith(_hash(text) if _HAS_BODY in exact else _checksum(text)):
+                return self._decode_typed_in(text) if exact == TYPED_IN else self._decode_text(text, is_stored=is_stored)
+
+            _, type_hash, argument = exact.split(" ")
+            if type_hash == self._type_hash and self._json is not None:
+                return self._json.decode(text)
+
+            versions, notes, body = _decode_argument(a2b_base64(argument))
+            body = zlib.decompressobj(_WINDOW, text.encode()).decompress(body, _MAX_BODY) if body else _body_of(text)
+            if is_stored:
+                return self._argument.load_argument(notes + body, validate=validate)
+            return self._argument.decode(body, versions=versions)
+        except DecodeError:
+            raise
+        except Exception as error:  # noqa: BLE001 - the classes of the program may raise anything
+            raise DecodeError(describe_without_value(error)) from None
+
+    def layout(self) -> TypeLayout:
+        """Describe the type as that of an argument, for the records of a store (W16)."""
+        return layout_of(self._codec, self._argument.field_type, with_fields=False)
 
     def _text_of(self, value: object) -> str:
         text = ""
-        with suppress(TypeError, ValueError, RecursionError, msgspec.MsgspecError):
-            text = to_json(value)
-            if self._json is not None and self._json.decode(text) == value:
-                return text
-        return NOT_JSON + text
-
-    def decode(self, text: str, exact: str, is_stored: bool) -> Any:
-        """Return the value, as a sent or a stored argument is decoded. Raises `DecodeError`."""
         try:
-            if not exact.startswith(_hash(text)):
-                return self._decode_text(text, is_typed_in=exact == TYPED_IN)
-            packed = b64decode(exact.removeprefix(_hash(text)))
-            versions, stored = _decode_exact(zlib.decompressobj(_WINDOW, text.encode()).decompress(packed, 8 * MAX_CARRIED))
-            if is_stored:
-                return self._argument.load_argument(stored)
-            return self._argument.decode(self._argument.without_notes(stored), versions=versions)
-        except DecodeError:
-            raise
-        except (ValueError, RecursionError, zlib.error, msgspec.MsgspecError) as error:  # its text may repeat the value
-            raise DecodeError(str(error) if exact == TYPED_IN else "its JSON has another form") from None
+            text = to_json(value)
+            is_equal = self._json is not None and self._json.decode(text) == value
+        except TypeError, ValueError, RecursionError, msgspec.MsgspecError:
+            is_equal = False
+        return text if is_equal else NOT_JSON + text
 
-    def _decode_text(self, text: str, *, is_typed_in: bool) -> Any:
-        if is_typed_in:
-            if not text.startswith(("{", "[", '"')):  # a UUID or an enum needs no quotes
-                with suppress(ValueError):
-                    return from_json(msgspec.Raw(text), self._type)
-                return from_json(text, self._type)
-        # The version of such a value is unknown. If its class has upcasters, an unknown key may be an old field.
-        elif self._json is not None and not self._argument.versions:
-            return self._json.decode(text)
-        return from_json(msgspec.Raw(text), self._type)
+    def _decode_typed_in(self, text: str) -> Any:
+        if text.startswith(("{", "[", '"')):
+            return from_json(msgspec.Raw(text), self._type)
+        with suppress(ValueError):
+            return from_json(msgspec.Raw(text), self._type)
+        return from_json(text, self._type)  # a UUID or an enum needs no quotes
+
+    def _decode_text(self, text: str, *, is_stored: bool) -> Any:
+        # The version of such a value is unknown, so an unknown key may be a field that an upcaster would have renamed.
+        # And as in an argument, a stored value must not lose a field.
+        if self._json is None or self._argument.versions or is_stored:
+            return from_json(msgspec.Raw(text), self._type, skips_removed=True)
+        return self._json.decode(text)
 
     @cached_property
     def _json(self) -> msgspec.json.Decoder[Any] | None:
@@ -95,8 +135,17 @@ class CarriedCodec:
         return None
 
 
+def _body_of(text: str) -> bytes:
+    return encode(msgspec.json.decode(text))
+
+
+def _checksum(text: str) -> str:
+    """Return a quick hash. A user could forge it, so it must not select a body, which would replace the text."""
+    return f"{zlib.crc32(text.encode()):08x}"
+
+
 def _hash(text: str) -> str:
-    return blake2b(text.encode(), digest_size=8).hexdigest()
+    return sha256(text.encode()).hexdigest()[:16]
 
 
 def _refuse_ref(code: int, payload: memoryview) -> NoReturn:
