@@ -18,7 +18,7 @@ from casty_trio import (
 
 class Room(Actor):
     async def say(self, text: str) -> int:
-        return await self.ctx.proxy(Room, "other").say(text)
+        return await self.ctx.proxy(Room, "other", start=False).say(text)
 
 
 class Hall(Room):
@@ -46,6 +46,8 @@ async def calls(client: ClusterClient, blocking: SyncClient) -> None:
     assert_type(await client.proxy(Room, "lobby").say("hello"), int)
     assert_type(blocking.proxy(Room, "lobby").call(Room.say, "hello"), int)
     assert_type(client.proxy(Room), Room)
+    assert_type(await client.proxy(Room, "lobby", start=False).say("hello"), int)
+    assert_type(blocking.proxy(Room, "lobby", start=False).call(Room.say, "hello"), int)
 
     client.proxy(Room, 7)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType] # an id is a string
     await client.proxy(Room, "lobby").say(7)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType] # no string
