@@ -1,0 +1,87 @@
+"""A node that joins gets the shards in which no actor runs, and a warning counts the actors that it resets (S4)."""
+
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager
+
+import anyio
+import pytest
+
+from casty_trio import Actor, Behaviors, ClusteredActorSystem, Settings, kept
+from casty_trio.settings import ShardingSettings
+from casty_trio.stores import ClusterMemory
+from tests.cluster.membership.test_on_both_loops import FAST, PATIENCE
+
+pytestmark = pytest.mark.anyio
+
+SETTINGS = Settings(cluster=FAST, sharding=ShardingSettings(rebalance_interval=0.05))
+IDS = [f"~{shard}" for shard in range(6)]  # such an id names its shard
+
+
+class Session(Actor):
+    visits = 0
+
+    async def visit(self) -> int:
+        self.visits += 1
+        return self.visits
+
+    async def end(self) -> None:
+        self.ctx.passivate()
+
+
+class KeptSession(Session):
+    visits = kept(int)
+
+
+@asynccontextmanager
+async def host(cls: type[Session], seed: ClusteredActorSystem | None = None) -> AsyncGenerator[ClusteredActorSystem]:
+    seeds = [] if seed is None else [seed.self_node.address]
+    with anyio.fail_after(PATIENCE):
+        async with ClusteredActorSystem(
+            "site", "127.0.0.1", 0, seed_nodes=seeds, settings=SETTINGS, store=ClusterMemory()
+        ) as node:
+            node.spawn(Behaviors.sharded(cls, num_shards=len(IDS)))
+            await node.wait_for(len(seeds) + 1)
+            yield node
+
+
+async def visit(node: ClusteredActorSystem, cls: type[Session], ids: list[str]) -> list[int]:
+    return [await node.proxy(cls, each).visit() for each in ids]
+
+
+def resets_in(caplog: pytest.LogCaptureFixture) -> list[str]:
+    return [line for line in caplog.messages if "a rebalance has moved" in line]
+
+
+async def test_new_node_gets_the_shards_whose_actors_have_ended(caplog: pytest.LogCaptureFixture) -> None:
+    """S4."""
+    async with host(Session) as first:
+        await visit(first, Session, IDS)
+        for each in IDS[:3]:
+            await first.proxy(Session, each).end()
+
+        async with host(Session, first):
+            await first.wait_for(2)
+            assert await visit(first, Session, IDS[3:]) == [2, 2, 2]
+    assert resets_in(caplog) == []
+
+
+async def test_one_warning_counts_the_actors_that_a_join_has_reset(caplog: pytest.LogCaptureFixture) -> None:
+    """S4."""
+    async with host(Session) as first:
+        await visit(first, Session, IDS)
+        async with host(Session, first):
+            await first.wait_for(2)
+            assert sorted(await visit(first, Session, IDS)) == [1, 1, 1, 2, 2, 2]
+
+    [warning] = resets_in(caplog)
+    assert "3 running actors of 'Session'" in warning
+    assert "kept(...)" in warning
+
+
+async def test_move_of_kept_actors_needs_no_warning(caplog: pytest.LogCaptureFixture) -> None:
+    async with host(KeptSession) as first:
+        await visit(first, KeptSession, IDS)
+        async with host(KeptSession, first):
+            await first.wait_for(2)
+            assert await visit(first, KeptSession, IDS) == [2] * len(IDS)
+    assert resets_in(caplog) == []
