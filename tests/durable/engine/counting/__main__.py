@@ -3,6 +3,7 @@
 python -m tests.durable.engine.counting --actors 200 --interval 2
 
 Each actor gets one call, at the beginning. After that, the run only reads the store with `find`, which starts no actor.
+With `--store cluster-memory`, `in_memory` runs instead.
 """
 
 import argparse
@@ -12,7 +13,7 @@ from pathlib import Path
 import trio
 
 from casty_trio import ClusterClient
-from tests.durable.engine.counting import node
+from tests.durable.engine.counting import in_memory, node
 from tests.stores.postgres import postgres_server
 from tests.workflows.fleet import Fleet
 
@@ -104,12 +105,16 @@ def main() -> None:
     parser = argparse.ArgumentParser("python -m tests.durable.engine.counting", description=__doc__.partition("\n")[0])
     parser.add_argument("--actors", type=int, default=10_000, help="the number of actors")
     parser.add_argument("--interval", type=float, default=20.0, help="the seconds between two numbers of an actor")
+    parser.add_argument("--store", choices=["postgres", "cluster-memory"], default="postgres", help="where the values are")
     options = parser.parse_args()
 
-    with postgres_server() as server:
-        nodes = Nodes(server, Path(tempfile.mkdtemp(prefix="counting-")), node, NODES)
-        print(f"the nodes log to {nodes.log}", flush=True)
-        trio.run(count, nodes, options.actors, options.interval)
+    folder = Path(tempfile.mkdtemp(prefix="counting-"))
+    print(f"the nodes log to {folder}", flush=True)
+    if options.store == "cluster-memory":
+        trio.run(in_memory.count, folder / "nodes.log", options.actors, options.interval)
+    else:
+        with postgres_server() as server:
+            trio.run(count, Nodes(server, folder, node, NODES), options.actors, options.interval)
     print("each actor has kept each number once, and has continued without a call")
 
 
