@@ -197,5 +197,6 @@ async def count(log: Path, actors: int, interval: float) -> None:
             await tallies.check(quiet_from, time.time())
             tallies.report("all have counted after the deploy")
 
-        assert "kept values" not in await trio.Path(log).read_text(encoding="utf-8"), f"a node has warned of a loss; see {log}"
+        warnings = await trio.Path(log).read_text(encoding="utf-8")
+        assert "kept values" not in warnings, f"a node has warned of a loss; see {log}"
         processes.cancel_scope.cancel()
