@@ -11,8 +11,9 @@ import anyio
 import pytest
 from trio.testing import MockClock
 
-from casty_trio import ActorSystem, Behavior, Behaviors, Mailbox
+from casty_trio import ActorRef, ActorSystem, Behavior, Behaviors, Mailbox
 from casty_trio._base.errors import SelfAskError
+from casty_trio._base.refs.address import ActorAddress
 from casty_trio.errors import (
     ActorFailedError,
     ActorStoppedError,
@@ -457,6 +458,20 @@ async def test_reply_to_an_ask_that_was_never_sent_is_a_dead_letter(asks_itself:
         assert system.report().dead_letters == 1
 
 
+class RefWithAddress(ActorRef[Any]):
+    """A second ref to a recipient, as another process would decode it."""
+
+    def __init__(self, address: ActorAddress) -> None:
+        self._address = address
+
+    @property
+    def address(self) -> ActorAddress:
+        return self._address
+
+    def _tell_now(self, message: object) -> None: ...
+    async def send(self, message: object) -> None: ...
+
+
 async def test_reply_refs_have_unique_addresses_and_compare_by_value() -> None:
     """L5."""
     reply_refs: list[Ref] = []
@@ -469,7 +484,7 @@ async def test_reply_refs_have_unique_addresses_and_compare_by_value() -> None:
         ref = system.spawn(Behaviors.receive(keep_reply_ref))
         paths: list[str] = [await system.ask(ref, Get) for _ in range(2)]
         assert len(set(paths)) == len(set(reply_refs)) == 2
-        assert reply_refs[0] == reply_refs[0]
+        assert RefWithAddress(reply_refs[0].address) in set(reply_refs)
         assert reply_refs[0] != reply_refs[1]
         assert all(path.startswith("/$asks/") for path in paths)
         assert reply_refs[0].address.system == "named"

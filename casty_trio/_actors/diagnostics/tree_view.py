@@ -10,10 +10,10 @@ from casty_trio._base.event_loop import current_time
 
 if TYPE_CHECKING:
     from casty_trio._actors.cell import ActorCell
-    from casty_trio._actors.supervision.children import Children
+    from casty_trio._actors.children import Children
 
 
-def draw(top_level: Children[ActorCell[Any]]) -> Iterator[str]:
+def draw(top_level: Children) -> Iterator[str]:
     """Yield one line of the tree diagram for each actor, with its name, its activity and the length of its mailbox."""
     remaining = _branches(top_level, "")
     while remaining:
@@ -23,7 +23,7 @@ def draw(top_level: Children[ActorCell[Any]]) -> Iterator[str]:
             remaining += _branches(cell.children, f"{indent}{'    ' if is_last else '│   '}")
 
 
-def _branches(children: Children[ActorCell[Any]], indent: str) -> list[tuple[ActorCell[Any], str, bool]]:
+def _branches(children: Children, indent: str) -> list[tuple[ActorCell[Any], str, bool]]:
     """The children, the last one first, each with its indentation, and whether it is the last."""
     cells = list(children.cells.values())
     return [(cell, indent, cell is cells[-1]) for cell in reversed(cells)]

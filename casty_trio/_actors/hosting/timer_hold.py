@@ -19,10 +19,10 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
 from casty_trio._actors.actor_task import ActorTask, inherited_task
+from casty_trio._actors.children import BackgroundTask
 from casty_trio._actors.hosting.open_work import is_open, open_asks, open_stash, started_tasks, with_descendants
 from casty_trio._actors.mailbox.observers import DrainObserver
-from casty_trio._actors.mailbox.timers import Timer
-from casty_trio._actors.supervision.children import BackgroundTask
+from casty_trio._actors.timers import Timer
 
 if TYPE_CHECKING:
     from casty_trio._actors.cell import ActorCell

@@ -1,4 +1,4 @@
-"""The queue of an actor, with its stash, its timers and the dead letters.
+"""The queue of an actor, and the dead letters.
 
 Start with `channel`.
 """

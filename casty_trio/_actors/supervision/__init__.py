@@ -1,4 +1,4 @@
-"""The life cycle of an actor, its children, and the decisions after a failure.
+"""The life cycle of an actor, and the decisions after a failure.
 
 Start with `life_cycle`, then `supervisor`.
 """

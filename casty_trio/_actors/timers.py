@@ -6,9 +6,8 @@ A timer sends a message to its actor. It has a name that is unique in the actor,
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Any, Protocol, Self
+from typing import TYPE_CHECKING, Any, Self
 
 import msgspec
 from msgspec.structs import replace
@@ -18,39 +17,7 @@ from casty_trio._base.interfaces.context import Timers
 from casty_trio._base.validation import check_seconds, refuse
 
 if TYPE_CHECKING:
-    from casty_trio._actors.refs import MailboxRef
-    from casty_trio._base.deadlines import Expiring
-    from casty_trio._base.env import Env
-
-
-class TraceCarrier(Protocol):
-    """The member of `Tracer` that timers use."""
-
-    def carry(self, message: object, delay: float = 0.0, *, is_periodic: bool = False) -> Any: ...
-
-
-class Scheduler(Protocol):
-    """The members of `BaseRuntime` that timers use."""
-
-    clock: Callable[[], float]
-    env: Env
-
-    @property
-    def tracer(self) -> TraceCarrier | None: ...
-    def check_thread(self) -> None: ...
-    def watch_deadline(self, entry: Expiring) -> None: ...
-
-
-class TimedActor(Protocol):
-    """The members of an actor that its timers use."""
-
-    @property
-    def ended(self) -> bool: ...
-    @property
-    def ref(self) -> MailboxRef[Any]: ...
-    @property
-    def runtime(self) -> Scheduler: ...
-    def holds(self, timer: Timer) -> bool: ...
+    from casty_trio._actors.cell import ActorCell
 
 
 class DelayUntil(float):
@@ -89,7 +56,7 @@ def seconds_until(what: str, when: float | timedelta | datetime, now: float) -> 
 class Timer(msgspec.Struct, eq=False):
     """A running timer. When it fires, it is itself the item in the mailbox."""
 
-    _cell: TimedActor
+    _cell: ActorCell[Any]
     name: str
     deadline: float
     message: Any
@@ -132,11 +99,10 @@ class ActorTimers[M](Timers[M]):
     start to count after the commit.
     """
 
-    __slots__ = ("_cell", "_is_stored", "_running")
+    __slots__ = ("_cell", "_running")
 
-    def __init__(self, cell: TimedActor, is_stored: Callable[[str], bool]) -> None:
+    def __init__(self, cell: ActorCell[Any]) -> None:
         self._cell = cell
-        self._is_stored = is_stored  # a durable actor also has the stored timers of an earlier instance
         self._running: dict[str, Timer] = {}
 
     def cancel(self, name: str) -> bool:
@@ -153,7 +119,9 @@ class ActorTimers[M](Timers[M]):
         call = held_timer(name)
         if call is not None:
             return call.is_start
-        return name in self._running or self._is_stored(name)
+
+        # A durable actor also has the stored timers of an earlier instance.
+        return name in self._running or self._cell.body.has_timer(name)
 
     @property
     def running(self) -> list[Timer]:

@@ -10,7 +10,7 @@ from itertools import chain, islice
 from typing import TYPE_CHECKING, Any
 
 from casty_trio._actors.mailbox.channel import CLEAN_INTERVAL, ENDED_ASK, MailboxChannel
-from casty_trio._actors.refs import AskedMessage, MailboxRef
+from casty_trio._actors.refs import AskedMessage
 from casty_trio._actors.reply_slot import ReplySlot
 from casty_trio._base.carried_values import NO_VALUES, carrying, current_values, values_in_use
 from casty_trio._base.interfaces import context
@@ -20,9 +20,10 @@ from casty_trio._wire.serialization.size_estimate import estimate_size
 from casty_trio.errors import MailboxFullError, StashFullError
 
 if TYPE_CHECKING:
-    from casty_trio._actors.base_runtime import BaseRuntime
     from casty_trio._actors.current_message import CurrentMessage
+    from casty_trio._actors.local_refs import LocalRef
     from casty_trio._actors.mailbox.items import StoredItem
+    from casty_trio._actors.runtime import ActorRuntime
     from casty_trio._wire.serialization.types.method_calls import MethodCall
 
 
@@ -43,8 +44,8 @@ class ActorStash[M](context.Stash[M]):
         >>> ctx.stash.unstash_all()  # once it is ready
     """
 
-    _runtime: BaseRuntime
-    _ref: MailboxRef[Any]
+    _runtime: ActorRuntime
+    _ref: LocalRef[Any]
     _mailbox: MailboxChannel[Any]
     _current: CurrentMessage
     _before_unstash: Callable[[], None]
