@@ -1,8 +1,7 @@
-"""The program of the nodes. Each method records the token of its call, and returns the release of its node."""
+"""The program of the nodes. Each method records the token of its call, and returns it."""
 
 import os
 from dataclasses import dataclass, field
-from pathlib import Path
 
 import anyio
 
@@ -18,28 +17,29 @@ from casty_trio import (
     kept,
     shutdown_on_signals,
 )
+from tests.compatibility.upgrade.ledger import record, release
 
-LEDGER = "handled.txt"
-"""The file with a line for each handled call whose actor stores nothing."""
+TIMEOUT = 30.0
 
 WORK = 0.02
 """The seconds that a call takes, so that a move finds calls in the mailboxes."""
 
+TIMER_DELAY = 15.0
+"""The seconds after which a kept timer is due. Its node is often replaced meanwhile."""
 
-def release() -> str:
-    return os.environ["UPGRADE_RELEASE"]
-
-
-def record(token: str) -> None:
-    # The processes share the file. Each line is a single write at its end, so lines do not mix.
-    with Path(os.environ["UPGRADE_FOLDER"], LEDGER).open("ab", buffering=0) as ledger:
-        ledger.write(f"{token}\n".encode())
+NEIGHBOURS = 4
+"""The number of ids to which a node passes tokens on."""
 
 
-async def handle(token: str) -> str:
+async def handle(token: str, sender: str | None = None) -> str:
     await anyio.sleep(WORK)
-    record(token)
-    return release()
+    record(token, sender)
+    return token
+
+
+def neighbour(token: str) -> str:
+    """The id to which a token is passed on. It changes with each token, so that all nodes send to each other."""
+    return f"id-{int(token.rpartition('/')[2]) % NEIGHBOURS}"
 
 
 @dataclass
@@ -50,7 +50,22 @@ class Tokens:
 class Account(Entity[Tokens], num_shards=12):
     async def add(self, token: str) -> str:
         self.state.all.append(token)
-        return release()
+        return await handle(token)
+
+    async def tokens(self) -> list[str]:
+        return self.state.all
+
+
+class Office(Entity[Tokens], num_shards=12):
+    """Passes each token on in a stored tell."""
+
+    async def post(self, token: str) -> str:
+        self.ctx.tell(self.ctx.entity(Office, neighbour(token)).receive, token, release())
+        return token
+
+    async def receive(self, token: str, sender: str) -> None:
+        self.state.all.append(token)
+        record(token, sender)
 
     async def tokens(self) -> list[str]:
         return self.state.all
@@ -60,17 +75,32 @@ class Basket(Actor):
     content = kept(Tokens, save_every=60)  # so that the moves have to save
 
     async def add(self, token: str) -> str:
-        await anyio.sleep(WORK)
+        await handle(token)
         self.content.all.append(token)
-        return release()
+        return token
 
     async def tokens(self) -> list[str]:
         return self.content.all
 
 
+class Alarm(Actor):
+    """Gets a single call, so that only its timer can start it again."""
+
+    is_set = kept(bool, save_every=60)
+
+    async def set(self, token: str) -> str:
+        self.is_set = True
+        self.ctx.schedule_kept("ring", TIMER_DELAY, self._ring, token, release())
+        return token
+
+    async def _ring(self, token: str, sender: str) -> None:
+        self.is_set = False
+        record(token, sender, is_timer=True)
+
+
 class Recorder(Actor):
-    async def add(self, token: str) -> str:
-        return await handle(token)
+    async def add(self, token: str, sender: str | None = None) -> str:
+        return await handle(token, sender)
 
     @idempotent
     async def put(self, token: str) -> str:
@@ -79,6 +109,16 @@ class Recorder(Actor):
 
 class Room(Recorder):
     """A sharded actor without a stored state."""
+
+    async def ping(self) -> None:
+        pass
+
+
+class Hall(Actor):
+    """Passes each token on in an awaited call."""
+
+    async def relay(self, token: str) -> str:
+        return await self.ctx.proxy(Room, neighbour(token), call_timeout=TIMEOUT).add(token, release())
 
 
 class Manager(Recorder):
@@ -100,9 +140,10 @@ async def deliver(token: str) -> str:
 async def main(store: str) -> None:
     async with ClusteredActorSystem("shop", store=store) as system, shutdown_on_signals(system):
         system.serve(Account)
+        system.serve(Office)
         system.serve(deliver)
-        system.spawn(Behaviors.sharded(Basket, num_shards=12))
-        system.spawn(Behaviors.sharded(Room, num_shards=12))
+        for cls in (Basket, Alarm, Room, Hall):
+            system.spawn(Behaviors.sharded(cls, num_shards=12))
         system.spawn(Behaviors.discoverable(Till, key=TILL))
         system.client_receptionist().register_service(system.spawn(Behaviors.singleton(Manager)))
         await system.wait_for(1)
