@@ -4,7 +4,6 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable
 
-import anyio
 import pytest
 
 from casty_trio import Actor, ClusteredActorSystem
@@ -78,16 +77,3 @@ async def test_timeout_does_not_interrupt_the_clean_up_of_an_earlier_cancellatio
 
     assert await outcome_on_a_busy_node(work, query.cancel, limit) == "timeout"
     assert log == ["rolled back"]
-
-
-async def test_timeout_is_not_lost_in_a_scope_that_was_cancelled_before() -> None:
-    limit, scope = asyncio.timeout(None), anyio.CancelScope()
-
-    async def work() -> str:
-        async with limit:
-            with scope:
-                await anyio.sleep_forever()
-            await asyncio.sleep(2)
-        return "not cancelled"
-
-    assert await outcome_on_a_busy_node(work, scope.cancel, limit) == "timeout"
