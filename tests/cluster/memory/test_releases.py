@@ -1,0 +1,126 @@
+"""With `ClusterMemory`, a release that would misread or lose the values of the members is refused at its join (D20, W16)."""
+
+from collections.abc import Callable
+from dataclasses import make_dataclass
+from typing import Any
+
+import pytest
+import trio
+
+from casty_trio import Actor, Behaviors, ClusteredActorSystem, kept, message
+from casty_trio.errors import UsageError
+from casty_trio.testing import Simulation, simulate
+from tests.cluster.memory.counters import Counter, add_to_all, losses, memory_cluster, new_node, proxy, start
+from tests.helpers.internals import kept_in_memory
+
+each_kind = pytest.mark.parametrize("entity_id", ["sharded", None])
+
+
+def cart_with(*fields: str) -> Any:
+    """The class ``Cart`` of a release in which its value has these fields."""
+    content: Any = message("shop:Content")(make_dataclass("Content", [(name, int, 0) for name in fields]))
+
+    @message("shop:Cart")
+    class Cart(Actor):
+        value = kept(content)
+
+        async def add(self) -> int:
+            setattr(self.value, fields[0], getattr(self.value, fields[0]) + 1)
+            await self.ctx.save()
+            return int(getattr(self.value, fields[0]))
+
+    return Cart
+
+
+def release(cart: Any, entity_id: str | None) -> Callable[[ClusteredActorSystem], object]:
+    return lambda node: node.spawn(Behaviors.singleton(cart) if entity_id is None else Behaviors.sharded(cart, num_shards=2))
+
+
+@each_kind
+def test_release_that_would_misread_a_value_is_refused_and_takes_none(entity_id: str | None) -> None:
+    """D20."""
+    old = cart_with("items")
+
+    async def scenario(sim: Simulation) -> None:
+        async with memory_cluster(sim, release(old, entity_id), nodes=2) as cluster:
+            await proxy(cluster.nodes["node-1"], old, entity_id).add()
+            with pytest.raises(UsageError, match=r"Cart .* stored states"):
+                await cluster.roll(release(cart_with("articles"), entity_id))
+            await trio.sleep(10)
+            assert await proxy(cluster.nodes["node-2"], old, entity_id).add() == 2
+
+    simulate(scenario, seed=1)
+
+
+def test_release_is_compared_with_all_earlier_ones_whose_nodes_have_left() -> None:
+    """D20. The second release has never read the value."""
+    first = cart_with("items")
+
+    async def scenario(sim: Simulation) -> None:
+        async with memory_cluster(sim, release(first, "a"), nodes=2) as cluster:
+            await cluster.nodes["node-1"].proxy(first, "a").add()
+            await cluster.roll(release(cart_with("items", "coupons"), "a"))
+            with pytest.raises(UsageError, match=r"Cart .* stored states"):
+                await cluster.roll(release(cart_with("articles", "coupons"), "a"))
+
+    simulate(scenario, seed=1)
+
+
+def test_any_change_is_accepted_while_no_member_has_a_value() -> None:
+    async def scenario(sim: Simulation) -> None:
+        async with memory_cluster(sim, release(cart_with("items"), "a"), nodes=2) as cluster:
+            await cluster.roll(lambda node: node.spawn(Behaviors.sharded(cart_with("articles"), num_shards=3)))
+
+    simulate(scenario, seed=1)
+
+
+def test_node_that_is_refused_late_hands_its_values_over(caplog: pytest.LogCaptureFixture) -> None:
+    """D20."""
+    old = cart_with("items")
+
+    async def join(sim: Simulation) -> None:
+        async with new_node(sim, "late") as late:
+            start(late)
+            await late.wait_for(2)
+            assert kept_in_memory(late)
+            release(cart_with("articles"), None)(late)
+            await trio.sleep_forever()
+
+    async def scenario(sim: Simulation) -> None:
+        async with memory_cluster(sim) as cluster:
+            node = cluster.nodes["node-1"]
+            release(old, None)(node)
+            await node.proxy(old).add()
+            await add_to_all(node)
+            await trio.sleep(6)
+            with pytest.RaisesGroup(UsageError, allow_unwrapped=True, flatten_subgroups=True):
+                await join(sim)
+            assert set(await add_to_all(node)) == {2}
+            assert not losses(caplog)
+
+    simulate(scenario, seed=1)
+
+
+@pytest.mark.parametrize("options", [{"num_shards": 8}, {"num_shards": 4, "role": "new"}], ids=["shards", "role"])
+@pytest.mark.parametrize("is_early", [True, False], ids=["values before the join", "values after it"])
+def test_other_shards_are_refused_while_a_member_has_values(options: dict[str, Any], is_early: bool) -> None:
+    """D20."""
+
+    async def join(sim: Simulation, counter: Counter) -> None:
+        async with new_node(sim, "new", roles=["new"]) as new:
+            new.spawn(Behaviors.sharded(Counter, **options))
+            await trio.sleep(3)
+            assert not is_early
+            await counter.add()
+            await trio.sleep(3)
+
+    async def scenario(sim: Simulation) -> None:
+        async with memory_cluster(sim) as cluster:
+            counter = cluster.nodes["node-1"].proxy(Counter, "a")
+            if is_early:
+                await counter.where()  # a running actor may not have saved its value yet
+            refusal = pytest.RaisesExc(UsageError, match="node-1 has its kept values with 4 shards and no role")
+            with pytest.RaisesGroup(refusal, allow_unwrapped=True, flatten_subgroups=True):
+                await join(sim, counter)
+
+    simulate(scenario, seed=1)
