@@ -77,9 +77,11 @@ class SingletonValue:
     def release(self) -> None:
         """Offer the value to the next host. Call it after the actor has ended, and before another node may start it."""
         owner, self._owner = self._owner, None
+        if owner is None:
+            return
         if owner is self._state() and owner.me in owner.members:
             self._memory.offer(self._group, ANY_MOVE)
-        elif owner is not None:  # another node may have run the actor since
+        else:  # another node may have run the actor since
             self._memory.drop(self._group)
 
     def review(self) -> None:
