@@ -164,6 +164,19 @@ async def test_middleware_of_a_job_sees_only_the_json(store: MemoryStore, reques
     assert seen == [{"caller": '{"user":"ann","guest":true}'}]
 
 
+@pytest.mark.parametrize(
+    ("user", "text", "exact", "expected"),
+    [
+        ("str", "ann", "f0786157 de840e903e124394 k4DED5PHABGSgJHEBhGn2uFaIMQA", "'ann'"),
+        ("bytes", "YW5u", "2c46f6774efbf5e5 - k4DED5PHABGSgJHEBhGn2uFaIMQPa1oCkjvCnJiXtxQsfhgA", "b'ann'"),
+    ],
+    ids=["without a body", "with a body"],
+)
+async def test_recorded_value_of_version_0_4_0_is_converted(user: str, text: str, exact: str, expected: str) -> None:
+    values = {"caller": f'{{"user":"{text}","guest":true}}', "caller\0": exact}
+    assert read(CONVERTED.replace("user: str", f"user: {user}"), values) == f"Caller(user={expected}, read_only=True)"
+
+
 # --- Version 0.3.0 --------------------------------------------------------------------------------------------------------
 
 OLD_VALUES = {"caller": '{"user":"ann","guest":true}'}
