@@ -67,7 +67,7 @@ class Match(Actor):
             self.ctx.schedule_kept("tick", TICK, self._tick)
 
 
-async def run_node(release: str, *seed_ports: str) -> None:
+async def run_node(release: str, seed_ports: list[str]) -> None:
     """Host matches until SIGTERM. At the end of the block, the node hands them over to the others."""
     seeds = [(HOST, int(port)) for port in seed_ports]
     async with (
@@ -141,6 +141,6 @@ async def main() -> None:
 
 if __name__ == "__main__":
     if sys.argv[1:]:
-        trio.run(run_node, *sys.argv[1:])
+        trio.run(run_node, sys.argv[1], sys.argv[2:])
     else:
         trio.run(main)

@@ -75,7 +75,8 @@ async def test_calls_tells_and_streams_start_no_actor(place: str, caplog: pytest
     async with running_cluster() as [a, b], ClusterClient([b.address], b.name) as client:
         host_matches(a, starts)
         host_matches(b, starts, proxy=True)
-        caller = {"its node": a, "another node": b, "client": client}[place]
+        callers: dict[str, ClusteredActorSystem | ClusterClient] = {"its node": a, "another node": b, "client": client}
+        caller = callers[place]
         match = caller.proxy(Match, "m", start=False)
 
         caller.tell(match.steer, 1)

@@ -32,15 +32,17 @@ class KeptSession(Session):
     visits = kept(int)
 
 
+def create_node(seed: ClusteredActorSystem | None) -> ClusteredActorSystem:
+    seeds = [] if seed is None else [seed.self_node.address]
+    return ClusteredActorSystem("site", "127.0.0.1", 0, seed_nodes=seeds, settings=SETTINGS, store=ClusterMemory())
+
+
 @asynccontextmanager
 async def host(cls: type[Session], seed: ClusteredActorSystem | None = None) -> AsyncGenerator[ClusteredActorSystem]:
-    seeds = [] if seed is None else [seed.self_node.address]
     with anyio.fail_after(PATIENCE):
-        async with ClusteredActorSystem(
-            "site", "127.0.0.1", 0, seed_nodes=seeds, settings=SETTINGS, store=ClusterMemory()
-        ) as node:
+        async with create_node(seed) as node:
             node.spawn(Behaviors.sharded(cls, num_shards=len(IDS)))
-            await node.wait_for(len(seeds) + 1)
+            await node.wait_for(1 if seed is None else 2)
             yield node
 
 
@@ -63,6 +65,19 @@ async def test_new_node_gets_the_shards_whose_actors_have_ended(caplog: pytest.L
             await first.wait_for(2)
             assert await visit(first, Session, IDS[3:]) == [2, 2, 2]
     assert resets_in(caplog) == []
+
+
+async def test_node_that_spawns_late_gets_shards_that_were_idle_only_at_its_join() -> None:
+    async with host(Session) as first:
+        for each in IDS:
+            await first.proxy(Session, each).end()
+
+        async with create_node(first) as second:
+            await first.wait_for(2)
+            await visit(first, Session, IDS)
+            second.spawn(Behaviors.sharded(Session, num_shards=len(IDS)))
+            await second.wait_for(2)
+            assert sorted(await visit(second, Session, IDS)) == [1, 1, 1, 2, 2, 2]
 
 
 async def test_one_warning_counts_the_actors_that_a_join_has_reset(caplog: pytest.LogCaptureFixture) -> None:
