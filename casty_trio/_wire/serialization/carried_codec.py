@@ -48,7 +48,7 @@ class CarriedCodec:
         state_codec = StateCodec(self._codec, lambda ref: None, _refuse_ref)
         self._argument = AnnotationCodec(state_codec, "__main__", "Carried", "value", cls)
         self._is_native = self._codec.inspector.native(self._argument.field_type)
-        self._type_hash = _hash(f"{self._codec.fingerprint([cls])} {self._argument.versions}")
+        self._type_hash = _hash(f"{self._codec.fingerprint([cls])!r} {self._argument.versions}")
         self._short_form = ""
 
     def encode(self, value: object) -> tuple[str, str]:
