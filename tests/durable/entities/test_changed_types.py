@@ -218,6 +218,28 @@ async def test_unchanged_or_wider_release_reads_no_state(monkeypatch: pytest.Mon
     assert [await read(store, whole(each)) for each in ("list[int]", "list[int | str]", "list[Any]")] == ["[1]"] * 3
 
 
+def moved_coupon(module: str, fields: str = "code: str") -> str:
+    prelude = f"@dataclass\nclass Coupon:\n    __module__ = {module!r}\n    {fields} = ''\n"
+    return in_field("Coupon | None", prelude=prelude)
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [(moved_coupon("typing"), moved_coupon("enum")), (in_field("Literal['a'] | None"), in_field("str | None"))],
+    ids=["moved class", "literal"],
+)
+async def test_change_that_no_value_can_show_reads_no_state(old: str, new: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    store = await store_with(old, "State(None)")
+    monkeypatch.setattr(MemoryStore, "find", None)
+    assert await read(store, new) == "State(value=None)"
+
+
+async def test_moved_class_with_a_renamed_field_is_refused() -> None:
+    store = await store_with(moved_coupon("typing"), "State(Coupon('a'))")
+    with pytest.raises(UsageError, match="code is gone"):
+        await read(store, moved_coupon("enum", "text: str"))
+
+
 # --- Events, kept values and behaviours -------------------------------------------------------------------------------
 
 EMITTER = """
