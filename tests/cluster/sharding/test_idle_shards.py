@@ -9,6 +9,7 @@ import pytest
 from casty_trio import Actor, Behaviors, ClusteredActorSystem, Settings, kept
 from casty_trio.settings import ShardingSettings
 from casty_trio.stores import ClusterMemory
+from casty_trio.testing import SimulatedCluster, Simulation, simulate
 from tests.cluster.membership.test_on_both_loops import FAST, PATIENCE
 
 pytestmark = pytest.mark.anyio
@@ -100,3 +101,30 @@ async def test_move_of_kept_actors_needs_no_warning(caplog: pytest.LogCaptureFix
             await first.wait_for(2)
             assert await visit(first, KeptSession, IDS) == [2] * len(IDS)
     assert resets_in(caplog) == []
+
+
+def test_shard_is_not_idle_while_the_last_save_of_its_actor_waits_for_the_store() -> None:
+    """D17."""
+
+    def start(node: ClusteredActorSystem) -> None:
+        node.spawn(Behaviors.sharded(KeptSession, num_shards=len(IDS)))
+
+    async def scenario(sim: Simulation) -> list[int]:
+        async with SimulatedCluster(sim, start, nodes=2, settings=ShardingSettings(leave_timeout=6)) as cluster:
+            node = cluster.nodes["node-2"]
+            await visit(node, KeptSession, IDS)
+            end_outage = sim.host("node-1").lose_store()
+            for each in IDS:
+                await node.proxy(KeptSession, each).end()
+            await anyio.sleep(8)
+
+            async with anyio.create_task_group() as tasks:
+                tasks.start_soon(cluster.start, "node-3")
+                await anyio.sleep(6)
+                for each in IDS:  # a next owner would load the value before its last save has arrived
+                    tasks.start_soon(node.proxy(KeptSession, each).visit)
+                await anyio.sleep(1)
+                end_outage()
+            return await visit(node, KeptSession, IDS)
+
+    assert simulate(scenario, seed=1).value == [3] * len(IDS)
