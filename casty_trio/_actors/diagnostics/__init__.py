@@ -1,4 +1,4 @@
-"""Finds and reports slow handlers, a blocked event loop and recent failures.
+"""Finds and reports a blocked event loop and recent failures.
 
-Start with `slow_handlers`, then `watchdog`.
+Start with `watchdog`.
 """
