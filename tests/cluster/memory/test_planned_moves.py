@@ -196,7 +196,7 @@ def test_move_waits_for_the_last_save_of_a_failed_actor(monkeypatch: pytest.Monk
 
     class Fragile(Counter):
         async def add_and_fail(self) -> None:
-            self.count += 1
+            self.count = 2
             self.ctx.start_soon(self._fail)
 
         async def _fail(self) -> None:

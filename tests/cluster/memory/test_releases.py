@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from casty_trio import Actor, Behaviors, ClusteredActorSystem, kept, message
+from casty_trio._durable.engine.member_values import MemberValues
 from casty_trio.errors import UsageError
 from casty_trio.testing import Simulation, simulate
 from tests.cluster.memory.counters import Counter, add_to_all, losses, memory_cluster, new_node, proxy, start
@@ -62,6 +63,53 @@ def test_release_is_compared_with_all_earlier_ones_whose_nodes_have_left() -> No
             await cluster.roll(release(cart_with("items", "coupons"), "a"))
             with pytest.raises(UsageError, match=r"Cart .* stored states"):
                 await cluster.roll(release(cart_with("articles", "coupons"), "a"))
+
+    simulate(scenario, seed=1)
+
+
+def test_release_without_the_method_of_a_kept_timer_is_refused() -> None:
+    """D20."""
+
+    def alarm_with(method: str) -> Any:
+        async def arm(self: Any) -> None:
+            self.ctx.schedule_kept("ring", 60, getattr(self, method))
+            await self.ctx.save()
+
+        async def ring(self: Any) -> None:
+            pass
+
+        ring.__name__ = method
+        return type("Alarm", (Actor,), {"value": kept(int), "arm": arm, method: ring})
+
+    async def scenario(sim: Simulation) -> None:
+        old = alarm_with("ring")
+        async with memory_cluster(sim, release(old, "a"), nodes=2) as cluster:
+            await cluster.nodes["node-1"].proxy(old, "a").arm()
+            with pytest.raises(UsageError, match="has stored timers for the method ring"):
+                await cluster.roll(release(alarm_with("buzz"), "a"))
+
+    simulate(scenario, seed=1)
+
+
+def test_node_fetches_no_values_before_its_checks_have_passed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """D20."""
+    before_check = MemberValues.before_check
+
+    async def check_late(members: MemberValues, name: str) -> None:
+        await trio.sleep(4)
+        await before_check(members, name)
+
+    async def scenario(sim: Simulation) -> None:
+        async with memory_cluster(sim) as cluster, trio.open_nursery() as nursery:
+            await add_to_all(cluster.nodes["node-1"])
+            monkeypatch.setattr(MemberValues, "before_check", check_late)
+            async with new_node(sim, "new") as new:
+                start(new)
+                await trio.sleep(2)
+                nursery.start_soon(cluster.stop, "node-1")
+                await trio.sleep(1)
+                assert not kept_in_memory(new)
+                assert set(await add_to_all(new)) == {2}
 
     simulate(scenario, seed=1)
 

@@ -473,6 +473,12 @@ MUTANTS = [
         ("TypeRecords._search", "self._members is None", "True"),
     ),
     mutant(
+        "D20-unchecked",
+        "a node takes values before its release has passed",
+        "cluster/memory/test_releases.py::test_node_fetches_no_values_before_its_checks_have_passed",
+        ("ShardValues._fetch", "await self._memory.wait_checked()", "pass"),
+    ),
+    mutant(
         "D20-refused",
         "a refused node ends with its values",
         "cluster/memory/test_releases.py::test_node_that_is_refused_late_hands_its_values_over",
