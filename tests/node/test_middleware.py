@@ -415,6 +415,23 @@ async def test_middleware_with_override_replaces_the_inherited_one(decorators):
         assert await (await system.start(Open)).read() == "open"
 
 
+async def test_subclass_may_name_the_inherited_middleware_again():
+    @middleware
+    async def shared(self, call): ...
+
+    class Base(Actor):
+        _check = shared
+
+    class Open(Base):
+        _check = shared
+
+        async def read(self) -> str:
+            return "open"
+
+    async with TestSystem() as system:
+        assert await (await system.start(Open)).read() == "open"
+
+
 @BASES
 async def test_unrelated_base_classes_with_one_name_for_their_middleware_are_refused(base):
     class Audit:
