@@ -10,7 +10,7 @@ import pytest
 
 from casty_trio import Carried
 from casty_trio._actors import carried
-from casty_trio._base.carried_values import carrying, current_values
+from casty_trio._base.carried_values import carrying, current_values, texts_of
 from casty_trio.errors import MissingValueError, UsageError, WorkflowPausedError
 from casty_trio.stores import MemoryStore
 from casty_trio.workflows import add_middleware
@@ -38,6 +38,10 @@ is_stuck = False
 async def pay() -> str:
     return repr(CALLER.get())
 
+@job
+async def mail() -> str:
+    return "sent"
+
 class Audit(Entity[int]):
     async def note(self) -> None:
         if is_stuck:
@@ -54,6 +58,23 @@ CONVERTED = (
     '@message("deployed:Caller", upcasters=[lambda old: {"user": old["user"], "read_only": old["guest"]}])\n' + RENAMED
 )
 WIDER = FIRST.replace("user: str", "user: str\n    language: str")
+MODEL = """
+import functools
+
+class Caller(pydantic.BaseModel):
+    user: str
+
+    @functools.cached_property
+    def is_admin(self) -> bool:
+        return False
+
+    @pydantic.model_validator(mode="after")
+    def _check_expiry(self):
+        assert not has_expired
+        return self
+
+has_expired = False
+"""
 ROLES = 'Caller = enum.Enum("Caller", "GUEST ADMIN")'
 MORE_ROLES = ROLES.replace("GUEST", "OWNER GUEST")
 
@@ -137,7 +158,22 @@ async def test_tell_with_an_unreadable_value_waits_for_the_rollback(store: Memor
     """L44."""
     await leave_work(store, FIRST, values_of(FIRST, "ann", True))
     assert await run_tell(store, caller) == ""
+    assert [message.failures for message in await store.list_messages(None, 0, 10)] == [0]  # so it is never set aside
     assert await run_tell(store, FIRST) == "Caller(user='ann', guest=True)"
+
+
+@pytest.mark.parametrize("is_old", [False, True], ids=["0.4.0", "0.3.0"])
+async def test_job_that_never_reads_an_expired_value_runs(store: MemoryStore, is_old: bool) -> None:
+    program = release(MODEL)
+    async with running(store) as system:
+        with program.CALLER.set(program.Caller(user="ann")):
+            values = current_values.get()
+        with carrying(texts_of(values) if is_old else values):
+            await system.job(program.mail, id="1").start()
+
+        program.has_expired = True
+        system.serve(program.mail)
+        assert await system.workflow(program.mail, "1").result() == "sent"
 
 
 @pytest.mark.parametrize("run", [run_job, run_tell])
@@ -204,6 +240,17 @@ async def test_stored_value_of_version_0_3_0_may_have_a_removed_field(store: Mem
     await leave_work(store, FIRST, OLD_VALUES)
     caller = '@message("deployed:Caller", removed_fields=["guest"])\n' + RENAMED
     assert await run_job(store, caller) == "Caller(user='ann', read_only=False)"
+
+
+async def test_stored_model_of_version_0_3_0_may_have_a_cached_property(store: MemoryStore) -> None:
+    await leave_work(store, MODEL, {"caller": '{"user":"ann","is_admin":false}'})
+    assert await run_job(store, MODEL) == "Caller(user='ann')"
+
+
+async def test_stored_model_of_version_0_3_0_loses_no_field(store: MemoryStore) -> None:
+    await leave_work(store, MODEL, OLD_VALUES)
+    with pytest.raises(WorkflowPausedError, match="has no field 'guest'"):
+        await run_job(store, MODEL)
 
 
 async def test_value_that_a_node_of_version_0_3_0_has_set_replaces_the_exact_one() -> None:

@@ -20,11 +20,12 @@ import msgspec
 
 from casty_trio._base.carried_values import MAX_CARRIED, NOT_JSON, TYPED_IN
 from casty_trio._wire.serialization.codec import Codec, Versions, describe_without_value
-from casty_trio._wire.serialization.json_values import from_json, json_decoder, to_json
+from casty_trio._wire.serialization.json_values import from_json, json_decoder, refuse_unknown_keys, to_json
 from casty_trio._wire.serialization.stored.annotation_codec import AnnotationCodec
 from casty_trio._wire.serialization.stored.layouts import TypeLayout, layout_of
 from casty_trio._wire.serialization.stored.state_codec import StateCodec, encode
 from casty_trio._wire.serialization.stored.versions import upcast_sent
+from casty_trio._wire.serialization.types.pydantic_models import is_model
 from casty_trio.errors import DecodeError, EncodeError
 
 _HAS_BODY: Final = " - "
@@ -55,8 +56,9 @@ class CarriedCodec:
         """Return the text and the exact form. Raises `EncodeError`."""
         text = self._text_of(value)
         is_json = not text.startswith(NOT_JSON)
+        may_be_short = is_json and self._is_native
         try:
-            body = self._argument.encode(value)
+            body = self._argument.encode(value, check=not may_be_short)
         except EncodeError as error:
             # MessagePack has no integers of 128 bits, such as trace ids. Their text is enough.
             if is_json and isinstance(error.__cause__, OverflowError):
@@ -64,24 +66,27 @@ class CarriedCodec:
             raise
 
         # The text has come back as an equal value, so a body that says the same needs no check.
-        if is_json and self._is_native and body == _body_of(text):
+        if may_be_short and body == _body_of(text):
             if self._argument.versions or not self._short_form:  # only with upcasters, it depends on the value
                 self._short_form = f"{self._type_hash} {self._pack(body, b'')}"
             return text, f"{_checksum(text)} {self._short_form}"
 
+        if may_be_short:
+            self._argument.encode(value, check=True)
+
         # Version 0.3.0 counts the exact form towards its limit. With the text as a dictionary, the body takes little room.
         compressor = zlib.compressobj(wbits=_WINDOW, memLevel=2, zdict=text.encode())
-        compressed = compressor.compress(self._argument.encode(value, check=True)) + compressor.flush()
+        compressed = compressor.compress(body) + compressor.flush()
         return text, f"{_hash(text)}{_HAS_BODY}{self._pack(body, compressed)}"
 
     def _pack(self, body: bytes, compressed: bytes) -> str:
         notes = self._argument.add_notes(body, defaults=True).removesuffix(body)
         return b2a_base64(encode((self._argument.versions or {}, notes, compressed)), newline=False).decode()
 
-    def decode(self, text: str, exact: str, is_stored: bool, validate: bool) -> Any:
-        """Return the value, as a sent or a stored argument is decoded. Raises `DecodeError`.
+    def decode(self, text: str, exact: str, is_stored: bool) -> Any:
+        """Return the value, as a sent argument is decoded. Raises `DecodeError`.
 
-        ``validate`` is whether the validators of models run for a stored value.
+        With ``is_stored``, only check it as a stored argument is checked, without the validators of models.
         """
         try:
             if not exact.startswith(_hash(text) if _HAS_BODY in exact else _checksum(text)):
@@ -94,7 +99,7 @@ class CarriedCodec:
             versions, notes, body = _decode_argument(a2b_base64(argument))
             body = zlib.decompressobj(_WINDOW, text.encode()).decompress(body, _MAX_BODY) if body else _body_of(text)
             if is_stored:
-                return self._argument.load_argument(notes + body, validate=validate)
+                return self._argument.load_argument(notes + body)
             return self._argument.decode(body, versions=versions)
         except DecodeError:
             raise
@@ -122,6 +127,11 @@ class CarriedCodec:
         return from_json(text, self._type)  # a UUID or an enum needs no quotes
 
     def _decode_text(self, text: str, *, is_stored: bool) -> Any:
+        """Decode a value that has no exact form, such as one of version 0.3.0."""
+        # Only its validators can convert JSON to a model.
+        if is_stored and any(is_model(part.cls) for part in self._codec.inspector.reach(self._argument.field_type)):
+            return refuse_unknown_keys(msgspec.Raw(text), self._type, skips_removed=True)
+
         # The version of such a value is unknown, so an unknown key may be a field that an upcaster would have renamed.
         # And as in an argument, a stored value must not lose a field.
         if self._json is None or self._argument.versions or is_stored:
