@@ -151,6 +151,25 @@ async def test_remembered_actor_counts_as_running_while_its_node_reads_the_ids()
 
 
 @in_virtual_time
+async def test_watch_ends_if_the_call_before_it_starts_no_remembered_actor(entity_system: TestSystem) -> None:
+    class Fan(Actor):
+        async def follow(self) -> None:
+            match = self.ctx.proxy(Match, "unknown", start=False)
+            self.ctx.tell(match.steer, 1)
+            self.ctx.watch(match)
+
+        async def on_terminated(self, signal: object) -> None:
+            has_ended.set()
+
+    has_ended = anyio.Event()
+    fan = await entity_system.start(Fan)
+    host_matches(entity_system, [], remember_entities=True)
+    await fan.follow()
+    with anyio.fail_after(60):
+        await has_ended.wait()
+
+
+@in_virtual_time
 async def test_option_is_refused_where_it_cannot_work(entity_system: TestSystem, actor_failures: ActorFailures) -> None:
     class Score(Actor):
         points = kept(int)
