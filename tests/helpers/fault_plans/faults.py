@@ -5,8 +5,8 @@ Times are virtual seconds since the start of the run. A fault without a duration
 A clock has only one drift at a time: a new one replaces the current one, and ends when the duration of either is over.
 
 To add a kind of fault, write a subclass of `Step` here. If random plans should have it, add a function that draws it to
-`MAKERS` in plan.py. Another kind in the default of `Swarm.kinds` changes the plan of every seed. Then find new seeds for the
-bugs in tests/sim/planted.py, with ``nox -s faults -- planted``.
+`MAKERS` in plan.py. Another kind in the default of `Swarm.kinds` changes the plan of every seed. Then check that the
+bugs in tests/sim/planted.py are still found, with ``nox -s faults -- planted``.
 """
 
 from abc import ABC, abstractmethod
