@@ -1,6 +1,7 @@
 """Calls and faults that wait for their moment. A random time would hit that moment in too few seeds."""
 
 from collections.abc import Callable
+from contextvars import copy_context
 from typing import Final
 
 import trio
@@ -26,9 +27,12 @@ def watch_repetitions(access: Access, actor_type: ActorType, on_waiting: Callabl
     open_line = retries.open
     ids = {(actor_type.name, each) if each else ("", f"/{actor_type.name}"): each for each in actor_type.ids}
 
+    # The context of the task that reads a connection would mark a new call as one of another process.
+    context = copy_context()
+
     def watched_open(recipient: Recipient, delay: float) -> Line:
         if recipient in ids and recipient not in retries.lines:
-            on_waiting(ids[recipient])
+            context.run(on_waiting, ids[recipient])
         return open_line(recipient, delay)
 
     retries.open = watched_open  # type: ignore[method-assign]
