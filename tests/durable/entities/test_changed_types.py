@@ -218,9 +218,9 @@ async def test_unchanged_or_wider_release_reads_no_state(monkeypatch: pytest.Mon
     assert [await read(store, whole(each)) for each in ("list[int]", "list[int | str]", "list[Any]")] == ["[1]"] * 3
 
 
-def moved_coupon(module: str, fields: str = "code: str") -> str:
+def moved_coupon(module: str, fields: str = "code: str", annotation: str = "Coupon | None") -> str:
     prelude = f"@dataclass\nclass Coupon:\n    __module__ = {module!r}\n    {fields} = ''\n"
-    return in_field("Coupon | None", prelude=prelude)
+    return in_field(annotation, prelude=prelude)
 
 
 @pytest.mark.parametrize(
@@ -232,6 +232,13 @@ async def test_change_that_no_value_can_show_reads_no_state(old: str, new: str, 
     store = await store_with(old, "State(None)")
     monkeypatch.setattr(MemoryStore, "find", None)
     assert await read(store, new) == "State(value=None)"
+
+
+async def test_moved_class_is_refused_if_an_any_has_stored_its_name() -> None:
+    release = partial(moved_coupon, annotation="tuple[Coupon, Any]")
+    store = await store_with(release("typing"), "State((Coupon('a'), Coupon('b')))")
+    with pytest.raises(UsageError, match="typing:Coupon"):
+        await read(store, release("enum"))
 
 
 async def test_moved_class_with_a_renamed_field_is_refused() -> None:
