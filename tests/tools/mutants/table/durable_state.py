@@ -323,6 +323,12 @@ MUTANTS = [
         ("Keeper.close", "self.row.queue(self._value)", "pass"),
     ),
     mutant(
+        "D17-early",
+        "a pending save waits for the long work of other actors in a stop",
+        "durable/engine/test_kept_stops.py::test_kill_during_a_stop_loses_no_earlier_change",
+        ("KeptValues.save_pending", "keeper.save_pending()", "pass"),
+    ),
+    mutant(
         "D17-background",
         "a kept value is saved only at the end",
         "durable/engine/test_kept_faults.py::test_change_is_stored_after_save_every",
