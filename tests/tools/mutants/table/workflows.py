@@ -311,7 +311,7 @@ MUTANTS = [
         "F13",
         "a stopping node cancels its steps after 20 s",
         "workflows/worker/test_stopping.py::test_stopping_node_finishes_its_step_and_starts_no_other",
-        ("WorkerStop.wait", "self._runtime.all_settings.workflows.stop_timeout", "20"),
+        ("WorkerStop.wait", "settings.workflows.stop_timeout", "20"),
     ),
     mutant(
         "F13-entities",
