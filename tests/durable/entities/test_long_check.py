@@ -113,12 +113,13 @@ def test_tells_wait_for_the_check_if_no_other_node_hosts_the_type(other: str) ->
     simulate(scenario, 1)
 
 
-def test_check_of_a_further_class_stops_no_running_actor() -> None:
+@pytest.mark.parametrize("is_kept", [True, False])
+def test_check_of_a_further_class_stops_no_running_actor(is_kept: bool) -> None:
     """A factory's class is checked when its first actor starts. Actors of other classes may have unsaved changes by then."""
     starts = list[str]()
 
     class Counter(Counting):
-        count = kept(int, save_every=60)
+        count = kept(int, save_every=60) if is_kept else 0
 
         async def on_start(self) -> None:
             starts.append(self.ctx.id)
