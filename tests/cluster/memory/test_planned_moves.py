@@ -12,7 +12,18 @@ from casty_trio._stores.sqlite.node_tables import NodeTables
 from casty_trio.settings import LinkSettings
 from casty_trio.stores import ClusterMemory
 from casty_trio.testing import Conditions, Simulation, simulate
-from tests.cluster.memory.counters import IDS, Counter, Tickets, add_to_all, everyone, losses, memory_cluster, proxy, start
+from tests.cluster.memory.counters import (
+    IDS,
+    Counter,
+    Tickets,
+    add_to_all,
+    everyone,
+    losses,
+    memory_cluster,
+    new_node,
+    proxy,
+    start,
+)
 from tests.helpers.internals import kept_in_memory
 from tests.helpers.store_reports import store_report
 
@@ -153,6 +164,21 @@ def test_value_above_the_largest_message_travels_in_parts(entity_id: str | None,
                 sim.network.cut("node-1", "node-2", after=len(LARGE) // 2)
             await cluster.stop("node-1")
             assert await proxy(cluster.nodes["node-2"], Document, entity_id).is_whole()
+
+    simulate(scenario, seed=1)
+
+
+def test_parts_fit_the_largest_message_of_their_receiver() -> None:
+    """D20."""
+
+    async def scenario(sim: Simulation) -> None:
+        async with memory_cluster(sim, lambda node: spawn(node, Document, "a")) as cluster:
+            await cluster.nodes["node-1"].proxy(Document, "a").write()
+            async with new_node(sim, "small", settings=SMALL_LINKS) as small:
+                spawn(small, Document, "a")
+                await trio.sleep(2)
+                await cluster.stop("node-1")
+                assert await small.proxy(Document, "a").is_whole()
 
     simulate(scenario, seed=1)
 

@@ -2,16 +2,19 @@
 
 from collections.abc import Callable
 from dataclasses import make_dataclass
-from typing import Any
+from typing import Any, cast
 
 import pytest
 import trio
 
-from casty_trio import Actor, Behaviors, ClusteredActorSystem, kept, message
+from casty_trio import Actor, ActorContext, Behavior, Behaviors, ClusteredActorSystem, kept, message
+from casty_trio._base.interfaces.events import HandOffAdvanced
+from casty_trio._cluster.memory import NodeMemory, ValueGroup
 from casty_trio._durable.engine.member_values import MemberValues
+from casty_trio._durable.engine.type_records import TypeRecords
 from casty_trio.errors import UsageError
 from casty_trio.testing import Simulation, simulate
-from tests.cluster.memory.counters import Counter, add_to_all, losses, memory_cluster, new_node, proxy, start
+from tests.cluster.memory.counters import IDS, Counter, add_to_all, losses, memory_cluster, new_node, proxy, start
 from tests.helpers.internals import kept_in_memory
 
 each_kind = pytest.mark.parametrize("entity_id", ["sharded", None])
@@ -29,6 +32,9 @@ def cart_with(*fields: str) -> Any:
             setattr(self.value, fields[0], getattr(self.value, fields[0]) + 1)
             await self.ctx.save()
             return int(getattr(self.value, fields[0]))
+
+        async def where(self) -> str:
+            return self.ctx.cluster.node_id
 
     return Cart
 
@@ -170,5 +176,97 @@ def test_other_shards_are_refused_while_a_member_has_values(options: dict[str, A
             refusal = pytest.RaisesExc(UsageError, match="node-1 has its kept values with 4 shards and no role")
             with pytest.RaisesGroup(refusal, allow_unwrapped=True, flatten_subgroups=True):
                 await join(sim, counter)
+
+    simulate(scenario, seed=1)
+
+
+def chosen(cart: Any) -> Callable[[ClusteredActorSystem], object]:
+    """Like `release`, but a factory chooses the class, so it is checked only when its first actor starts."""
+
+    def create(entity_id: str) -> Behavior[str]:
+        return cast("Behavior[str]", Behaviors.of(cart))
+
+    return lambda node: node.spawn(Behaviors.sharded(create, num_shards=4), "Cart")
+
+
+def test_refusal_of_a_chosen_class_holds_no_calls_for_long(monkeypatch: pytest.MonkeyPatch) -> None:
+    """D20. Neither the actors of one shard nor the move of another delay the leave, although they wait for the check."""
+    old, new = cart_with("items"), cart_with("articles")
+    wait_decided = TypeRecords.wait_decided
+    delays = iter([0.0, 0.3])
+
+    async def fetch_second_late(records: TypeRecords) -> None:
+        await trio.sleep(next(delays, 0.0))
+        await wait_decided(records)
+
+    async def join(sim: Simulation) -> None:
+        async with new_node(sim, "late") as late, late.events(HandOffAdvanced) as events:
+            chosen(new)(late)
+            while getattr(await anext(events), "step", "") != "started":
+                pass
+            for each in IDS:
+                late.tell(late.proxy(new, each).add)
+            await trio.sleep_forever()
+
+    async def scenario(sim: Simulation) -> None:
+        async with memory_cluster(sim, chosen(old)) as cluster:
+            carts = [cluster.nodes["node-1"].proxy(old, each) for each in IDS]
+            for cart in carts:
+                await cart.add()
+            await trio.sleep(6)
+            monkeypatch.setattr(TypeRecords, "wait_decided", fetch_second_late)
+            with pytest.RaisesGroup(UsageError, allow_unwrapped=True, flatten_subgroups=True), trio.fail_after(4):
+                await join(sim)
+            assert [await cart.add() for cart in carts] == [3] * len(IDS)
+
+    simulate(scenario, seed=1)
+
+
+def test_refusal_of_a_chosen_singleton_passes_its_value_on_immediately() -> None:
+    """D20."""
+    old = cart_with("items")
+
+    def choose(cart: Any) -> Callable[[ClusteredActorSystem], object]:
+        def setup(ctx: ActorContext[str]) -> Behavior[str]:
+            return cast("Behavior[str]", Behaviors.of(cart))
+
+        return lambda node: node.spawn(Behaviors.singleton(Behaviors.setup(setup)), "Cart")
+
+    async def scenario(sim: Simulation) -> None:
+        async with memory_cluster(sim, choose(old)) as cluster, trio.open_nursery() as nursery:
+            await cluster.nodes["node-1"].proxy(old).add()
+            with pytest.RaisesGroup(UsageError, allow_unwrapped=True, flatten_subgroups=True), trio.fail_after(6):
+                async with new_node(sim, "next") as node:
+                    choose(cart_with("articles"))(node)
+                    await node.wait_for(2)
+                    await cluster.start("node-2")
+                    nursery.start_soon(cluster.stop, "node-1")
+                    await trio.sleep_forever()
+            assert await cluster.nodes["node-2"].proxy(old).add() == 2
+
+    simulate(scenario, seed=1)
+
+
+def test_check_finds_values_that_move_between_two_other_members(monkeypatch: pytest.MonkeyPatch) -> None:
+    """D20."""
+    old = cart_with("items")
+    fetch = NodeMemory.fetch
+
+    async def scenario(sim: Simulation) -> None:
+        async def fetch_after_a_leave(memory: NodeMemory, uid: int, group: ValueGroup, move: Any = None) -> bytes | None:
+            if group.name == "Cart" and move is None and "node-1" in cluster.nodes:
+                await cluster.stop("node-1")
+            return await fetch(memory, uid, group, move)
+
+        async with memory_cluster(sim, release(old, "a")) as cluster:
+            await cluster.start("node-2")
+            for each in IDS:
+                if await cluster.nodes["node-1"].proxy(old, each).where() == "node-1":
+                    await cluster.nodes["node-1"].proxy(old, each).add()
+            monkeypatch.setattr(NodeMemory, "fetch", fetch_after_a_leave)
+            with pytest.RaisesGroup(UsageError, allow_unwrapped=True, flatten_subgroups=True):
+                async with new_node(sim, "new") as new:
+                    release(cart_with("articles"), "a")(new)
+                    await trio.sleep(10)
 
     simulate(scenario, seed=1)

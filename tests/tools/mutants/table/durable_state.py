@@ -416,7 +416,7 @@ MUTANTS = [
         "D20",
         "a shard moves without its values",
         "cluster/memory/test_planned_moves.py::test_values_outlast_a_rolling_deploy_without_a_warning",
-        ("Region._send_remaining", "self._values.offer(shard, epoch)", "False"),
+        ("Region._send_remaining", "self._values.offer(shard, uid, epoch)", "False"),
     ),
     mutant(
         "D20-singleton",
@@ -446,13 +446,19 @@ MUTANTS = [
         "D20-stale",
         "a shard returns with values that its receiver has changed",
         "cluster/memory/test_losses.py::test_shard_that_its_crashed_receiver_has_used_returns_without_values",
-        ("NodeMemory.take_back", "may_have_run and offer.is_fetched", "False"),
+        ("NodeMemory.take_back", "offer.is_fetched", "False"),
+    ),
+    mutant(
+        "D20-other-store",
+        "a shard returns with its old values from a node without this store",
+        "cluster/memory/test_losses.py::test_shard_that_has_run_on_a_node_without_this_store_returns_without_values",
+        ("NodeMemory.take_back", "not offer.must_be_fetched", "False"),
     ),
     mutant(
         "D20-unused",
         "a shard loses values that its receiver never had",
         "cluster/memory/test_losses.py::test_shard_keeps_its_values_if_its_receiver_crashes_before_it_has_them",
-        ("NodeMemory.take_back", "may_have_run and offer.is_fetched", "may_have_run"),
+        ("NodeMemory.take_back", "offer.is_fetched", "True"),
     ),
     mutant(
         "D20-confirm",
@@ -488,7 +494,19 @@ MUTANTS = [
         "D20-refused",
         "a refused node ends with its values",
         "cluster/memory/test_releases.py::test_node_that_is_refused_late_hands_its_values_over",
-        ("MemberValues.before_refusal", "await self.leave()", "pass"),
+        ("TypeRecords._refusing", "await self._members.leave()", "pass"),
+    ),
+    mutant(
+        "D20-refused-move",
+        "a move to a refused node delays its leave",
+        "cluster/memory/test_releases.py::test_refusal_of_a_chosen_class_holds_no_calls_for_long",
+        ("TypeRecords.wait_decided", "not self.refused", "True"),
+    ),
+    mutant(
+        "D20-moving",
+        "the check of a release misses values that move",
+        "cluster/memory/test_releases.py::test_check_finds_values_that_move_between_two_other_members",
+        ("MemberValues.search", "SEARCH_ROUNDS", "1"),
     ),
     mutant(
         "D20-shards",
