@@ -10,13 +10,16 @@ bugs in tests/sim/planted.py are still found, with ``nox -s faults -- planted``.
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
+from errno import ECONNREFUSED
 from itertools import permutations
 from math import inf
 from typing import TYPE_CHECKING
 
-from casty_trio.testing._network import Conditions, Network, Undo, Way, do_nothing, stall
+import trio
+
+from casty_trio.testing._network import Conditions, Network, SimulatedStream, Undo, Way, do_nothing, stall
 
 if TYPE_CHECKING:
     from tests.helpers.fault_plans.nodes import Nodes
@@ -210,6 +213,37 @@ class Isolate(NodeFault):
 
     def start(self, stage: Stage) -> Undo | None:
         return stage.network.disturb(lambda way: self.node in way and way[0] != way[1], stall)
+
+
+class Firewall(NodeFault):
+    """Rejects all packets for one node; see `start_firewall`."""
+
+    def start(self, stage: Stage) -> Undo | None:
+        return start_firewall(stage.network, self.node, stage.nodes.names)
+
+
+def start_firewall(network: Network, node: str, hosts: Iterable[str]) -> Undo:
+    """Reset the connections of the other ``hosts`` to ``node``, and refuse their new ones. Its own dials get no reply."""
+    connect = network.connect
+    is_active = True
+
+    async def connect_through_firewall(source: str, host: str, port: int) -> SimulatedStream:
+        if is_active and host == node != source:
+            await trio.sleep(0.001)
+            raise ConnectionRefusedError(ECONNREFUSED, f"the firewall of {node} rejects the connection")
+        return await connect(source, host, port)
+
+    def end() -> None:
+        nonlocal is_active
+        is_active = False
+        end_silence()
+
+    vars(network)["connect"] = connect_through_firewall
+    for other in hosts:
+        if other != node:
+            network.cut(node, other)
+    end_silence = network.disturb(lambda way: node in way and way[0] != way[1], stall)
+    return end
 
 
 @dataclass(frozen=True)
