@@ -111,6 +111,22 @@ def test_node_on_another_machine_with_the_same_host_takes_no_port() -> None:
     simulate(scenario, seed=1)
 
 
+@pytest.mark.parametrize(("machine", "seconds"), [("a", 3), ("b", 6)])
+def test_only_node_waits_less_for_its_predecessor_on_the_same_machine(machine: str, seconds: int) -> None:
+    """C11: on another machine, a node with the same address may only have lost the store for a moment."""
+    address: dict[str, Any] = {"host": "app", "port": 25_520, "bind_host": "0.0.0.0"}
+
+    async def scenario(sim: Simulation) -> None:
+        async with open_machines(sim) as machines:
+            await machines.start("a", **address)
+            await machines.kill("a")
+            killed_at = trio.current_time()
+            await machines.start(machine, **address)
+            assert seconds <= trio.current_time() - killed_at < seconds + 0.5
+
+    simulate(scenario, seed=1)
+
+
 def test_earlier_releases_read_only_the_roles_from_a_row_with_a_free_port() -> None:
     row = MemberRow(1, "host", 50_051, "ann", ("web",), listener=2**32 - 5, has_free_port=True)
     assert msgspec.json.decode(member_values(row)[4], type=tuple[str, ...]) == ("web",)
