@@ -1,0 +1,1 @@
+"""The time that sharded actors need to reply again after a kill: `nox -s faults -- kills`."""
