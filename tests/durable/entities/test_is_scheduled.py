@@ -5,6 +5,7 @@ import pytest
 
 from casty_trio import Actor, Behaviors, Entity, Every, OneForOneStrategy, Passivation, kept, reentrant
 from casty_trio.errors import ActorFailedError, UsageError
+from casty_trio.stores import MemoryStore
 from casty_trio.testing import ActorFailures, TestSystem
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]
@@ -27,9 +28,9 @@ class Digest(Actor):
         self.ctx.schedule_kept("once", 2 * HOUR, self.note)
         self.ctx.schedule_kept("recurring", Every(hours=3), self.note)
 
-    async def arm_many(self) -> None:
-        for number in range(120):
-            self.ctx.schedule_kept(str(number), HOUR + number, self.note)
+    async def arm_many(self, count: int) -> None:
+        for number in range(count):
+            self.ctx.schedule_kept(str(number), HOUR, self.note)
 
     async def cancel(self, name: str) -> None:
         self.ctx.unschedule(name)
@@ -62,9 +63,9 @@ class Report(Entity[int]):
         self.ctx.schedule("recurring", Every(hours=3), self.note)
         return await self.timers()
 
-    async def arm_many(self) -> None:
-        for number in range(120):
-            self.ctx.schedule(str(number), HOUR + number, self.note)
+    async def arm_many(self, count: int) -> None:
+        for number in range(count):
+            self.ctx.schedule(str(number), HOUR, self.note)
 
     async def cancel(self, name: str) -> list[str]:
         self.ctx.unschedule(name)
@@ -79,10 +80,6 @@ class Report(Entity[int]):
 
     async def note(self) -> None:
         self._seen.append(await self.timers())
-
-    async def flood(self, other: str) -> None:
-        for _ in range(120):
-            self.ctx.tell(self.ctx.entity(Report, other).note)
 
 
 @pytest.fixture
@@ -172,21 +169,46 @@ async def test_timer_whose_call_waits_at_a_limit_is_scheduled(entity_system: Tes
     assert await orders.waiting() == ["c"]
 
 
-async def test_backlog_of_tells_hides_no_later_timer(entity_system: TestSystem, seen: list[list[str]]) -> None:
-    entity_system.serve(Report, seen)
-    await entity_system.entity(Report, "ann").arm()
+async def test_backlog_of_tells_hides_no_due_timer(seen: list[list[str]]) -> None:
+    class Inbox(Entity[int]):
+        async def fill(self) -> None:
+            self.ctx.schedule("once", 2 * HOUR, self.note)
+            for _ in range(120):
+                self.ctx.tell(self.note)
+
+        async def note(self) -> None:
+            await may_read.wait()
+            seen.append([name for name in NAMES if self.ctx.is_scheduled(name)])
+
+    may_read = anyio.Event()
+    store = MemoryStore()
+    with anyio.CancelScope() as crash:
+        async with TestSystem(store=store) as system:
+            system.serve(Inbox)
+            await system.entity(Inbox, "ann").fill()
+            crash.cancel()
+
+    await anyio.sleep(3 * HOUR)
+    may_read.set()
+    async with TestSystem(store=store) as system:
+        system.serve(Inbox)
+        await anyio.sleep(60)
+    assert seen == [["once"]] * 120 + [[]]
+
+
+async def test_other_timers_hide_no_timer(entity_system: TestSystem, owner: Digest | Report) -> None:
+    """D19."""
+    await owner.arm_many(120)
+    await owner.arm()
     await entity_system.restart_entities()
-    await entity_system.entity(Report, "bob").flood("ann")
-    await entity_system.settle()
-    assert seen == [["once", "recurring"]] * 120
+    assert await owner.timers() == ["once", "recurring"]
 
 
 async def test_question_about_an_unread_timer_is_refused(
     entity_system: TestSystem, owner: Digest | Report, actor_failures: ActorFailures
 ) -> None:
     actor_failures.allow(UsageError)
-    await owner.arm_many()
-    await owner.arm()
+    await owner.arm_many(1000)
     await entity_system.restart_entities()
-    with pytest.raises(ActorFailedError, match="reads only its next 100 stored timers"):
+    with pytest.raises(ActorFailedError, match="1000 or more stored timers"):
         await owner.timers()

@@ -407,6 +407,12 @@ MUTANTS = [
         ("ReentrantCalls._end", "not was_kept_timer", "False"),
     ),
     mutant(
+        "D19-backlog",
+        "is_scheduled misses a due timer behind a backlog of tells",
+        "durable/entities/test_is_scheduled.py::test_backlog_of_tells_hides_no_due_timer",
+        ("ActorInbox.add_timer_names", 'dict.fromkeys(names, b"")', "{}"),
+    ),
+    mutant(
         "D19-poison",
         "a kept timer kills one node after the other",
         "durable/engine/test_kept_timers.py::test_timer_that_kills_its_process_is_set_aside",
