@@ -44,6 +44,12 @@ def test_image_installs_tini_and_starts_the_node_below_it() -> None:
     assert re.search(r"apt-get install .* tini ", DOCKERFILE.rpartition("\nFROM ")[2])
 
 
+def test_pod_replaces_the_stop_time_of_the_image_with_its_own() -> None:
+    pod = manifest()["StatefulSet"]["spec"]["template"]["spec"]
+    assert "CASTY_STOP_WITHIN=10 " in DOCKERFILE
+    assert f"--stop-within={pod['terminationGracePeriodSeconds']}" in pod["containers"][0]["args"]
+
+
 def test_node_is_not_process_1_of_its_pod() -> None:
     assert manifest()["StatefulSet"]["spec"]["template"]["spec"]["shareProcessNamespace"]
 

@@ -66,7 +66,9 @@ class EventService:
         read_after = partial(self.read_events, projection.event_types, projection.tag, follow=True)
         read_after(0)  # checks the classes and the tag now: the actor may start much later
         runtime = self._runtime
-        return projection_actor(name, projection, self._calls, read_after, lambda: runtime.uid if runtime.clustered else 0)
+        return projection_actor(
+            name, projection, self._calls, runtime.stop_schedule, read_after, lambda: runtime.uid if runtime.clustered else 0
+        )
 
     async def projections(self) -> tuple[ProjectionStatus, ...]:
         """Return the position and the lag of each projection in the store."""
