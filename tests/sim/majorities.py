@@ -1,8 +1,8 @@
 """Load and invariant for V3: a read from a majority returns no value that a confirmed write has replaced.
 
 All nodes write and read the same value for some seconds, and then the next one, of another kind. Meanwhile their clocks are
-set wrong and single links stall, so that a writer often lacks the last write. The check is that of a regular register
-(Lamport, "On Interprocess Communication", 1986). It uses the true times of the calls, which no node knows.
+set wrong and single links stall, and a node that has missed a write makes the next one. The check is that of a regular
+register (Lamport, "On Interprocess Communication", 1986). It uses the true times of the calls, which no node knows.
 """
 
 import random
@@ -13,6 +13,7 @@ from math import inf
 from typing import TYPE_CHECKING, Any, Final
 
 import trio
+from trio.lowlevel import ParkingLot
 
 from casty_trio import ClusteredActorSystem
 from casty_trio._base.interfaces.shared_data import Level, SharedData
@@ -26,6 +27,9 @@ if TYPE_CHECKING:
 KINDS: Final = ("register", "flag", "set", "map", "counter")
 TURN: Final = 4.0
 """Seconds for which the nodes use one value."""
+
+GAP: Final = 0.001
+"""Seconds between a write and the calls that follow it. At the same virtual time, they would count as concurrent."""
 
 TIMEOUT: Final = 3.0
 MAX_WRITES: Final = 48
@@ -53,6 +57,7 @@ class MajorityReads(Invariant):
 
     def __init__(self, living: Callable[[], list[Life]]) -> None:
         self.writes = defaultdict[str, list[Write]](list)  # by the name of the value
+        self.idle = defaultdict[str, ParkingLot](ParkingLot)  # each node waits here for its next call
         self._living = living
         self._reads = dict.fromkeys(KINDS, 0)
 
@@ -132,11 +137,17 @@ async def _read(data: SharedData, kind: str, name: str) -> Any:
             return await data.counter(name).read(timeout=TIMEOUT)
 
 
-def _stall_links(bench: Bench, node: str, rng: random.Random) -> None:
-    """Keep the next write of a node from a minority. The stalls are too short for the failure detector."""
-    others = [name for name in bench.names if name != node]
-    for other in rng.sample(others, len(others) // 2):
+def _stall_links(bench: Bench, node: str, writes: list[Write], rng: random.Random) -> list[str]:
+    """Keep the next write of a node from a minority, and return that. It starts with the node that has last set the value.
+
+    The stalls are too short for the failure detector.
+    """
+    last_writers = [write.life.node for write in reversed(writes) if write.number is not None]
+    others = [name for name in dict.fromkeys([*last_writers, *rng.sample(bench.names, len(bench.names))]) if name != node]
+    minority = others[: len(others) // 2]
+    for other in minority:
         bench.inject(faults.OneWay(trio.current_time(), node, other, seconds=rng.uniform(0.2, 0.8)))
+    return minority
 
 
 async def write_and_read(
@@ -145,7 +156,10 @@ async def write_and_read(
     """Use the value of each turn, until the faults are healed."""
     bench.inject(faults.Skew(trio.current_time(), life.node, jump=rng.uniform(-60, 60), seconds=0.0))
     while True:
-        await trio.sleep(rng.expovariate(4 / bench.plan.nodes))
+        with trio.move_on_after(rng.expovariate(4 / bench.plan.nodes)) as pause:
+            await reads.idle[life.node].park()
+        has_missed_write = not pause.cancelled_caught
+
         started, cluster = trio.current_time(), system.cluster_state.cluster
         if started >= bench.observer.healed_at:
             return
@@ -154,14 +168,21 @@ async def write_and_read(
         name = f"{kind} {turn} of {cluster}"
         writes = reads.writes[name]
         try:
-            if rng.random() < 0.8 and len(writes) < MAX_WRITES:
-                _stall_links(bench, life.node, rng)
-                write = Write(life, len(writes) if rng.random() < 0.7 else None, started)
-                level: Level = "local" if rng.random() < 0.1 else "majority"
+            if (has_missed_write or rng.random() < 0.8) and len(writes) < MAX_WRITES:
+                # A woken node wakes no further one, or the load would have no pauses. It removes only what has been set.
+                minority = [] if has_missed_write else _stall_links(bench, life.node, writes, rng)
+                has_missed_removal = has_missed_write and bool(writes) and writes[-1].number is None
+                write = Write(life, len(writes) if has_missed_removal or rng.random() < 0.7 else None, started)
+                level: Level = "local" if not has_missed_write and rng.random() < 0.1 else "majority"
                 writes.append(write)
                 await _write(system.data, kind, name, write.number, level)
                 if level == "majority" and system.cluster_state.cluster == cluster:
                     write.ended = trio.current_time()
+
+                await trio.sleep(GAP)
+                if minority:
+                    reads.idle[minority[0]].unpark()
+
             started = trio.current_time()
             found = await _read(system.data, kind, name)
             if system.cluster_state.cluster == cluster:
