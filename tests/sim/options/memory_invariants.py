@@ -6,13 +6,12 @@ Each number is added only once, so the first number of a value identifies it thr
 import re
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from itertools import permutations
 from math import inf
 from typing import Any, Final, NamedTuple, override
 
 import trio
 
-from casty_trio.events import Event, MemberDowned, MemberRemoved, MemberStatus
+from casty_trio.events import ClusterState, Event, MemberDowned, MemberRemoved, MemberStatus
 from tests.helpers.fault_plans.observer import Invariant, Life
 from tests.helpers.internals import kept_in_memory, services_of
 from tests.sim.memberships import system_of
@@ -25,14 +24,13 @@ from tests.sim.store_server import StoreServer
 LOSS: Final = re.compile(r"(?:(node-\d+) has crashed.*)?(?:loses|lost) kept values")
 """Matches the warnings about a loss. The group is the node that had the values, unless that node logs the loss itself."""
 
-MEETING: Final = 1.0
-"""Seconds within which a new member learns from the others which types keep values. Before that, it cannot log a loss."""
 
-
-class Warned(NamedTuple):
-    """A warning that the kept values on ``node`` are lost."""
+@dataclass(frozen=True)
+class Warned:
+    """A warning of ``life`` that the kept values on ``node`` are lost."""
 
     at: float
+    life: Life = field(repr=False)
     node: str
     text: str
 
@@ -56,7 +54,7 @@ class Memories(Invariant):
 
     Attributes:
         warnings: those of all types, in order.
-        missed_uids: the members whose failure another member has noticed, which has known them for `MEETING` seconds.
+        missed_uids: the members whose failure another member has noticed, which has known them before.
     """
 
     def __init__(self, on_changed: Callable[[Life], None], on_warning: Callable[[str], None]) -> None:
@@ -94,17 +92,13 @@ class Memories(Invariant):
 
     def _on_warning(self, life: Life, text: str) -> None:
         if life.until == inf and (match := LOSS.search(text)):
-            self.warnings.append(Warned(trio.current_time(), match[1] or life.node, text))
+            self.warnings.append(Warned(trio.current_time(), life, match[1] or life.node, text))
             self._report_warning(text)
 
-    def poll(self) -> None:
-        lives = [life for life in self.observer.living() if life.since + MEETING <= trio.current_time()]
-        for life, other in permutations(lives, 2):
-            is_member = any(each.uid == other.runtime.uid for each in system_of(life).members)
-            if is_member and self.observer.undisturbed(life.node, other.node) >= MEETING:
-                self._have_met.add((life.runtime.uid, other.runtime.uid))
-
     def on_event(self, life: Life, event: Event) -> None:
+        if isinstance(event, ClusterState):
+            self._have_met |= {(life.runtime.uid, each.uid) for each in event.members if each.status < MemberStatus.EXITING}
+
         if not isinstance(event, MemberDowned | MemberRemoved) or (life.runtime.uid, event.member.uid) not in self._have_met:
             return
         if system_of(life).self_node.status < MemberStatus.EXITING:
@@ -119,6 +113,11 @@ class Stay:
     life: Life = field(repr=False)
     uid: int
     since: float
+
+    def is_named_by(self, warning: Warned) -> bool:
+        """Whether a warning may be about this stay. What a later process of the node drops is another loss."""
+        is_other_drop = warning.life is not self.life and "has crashed" not in warning.text
+        return warning.node == self.node and warning.at >= self.since and not is_other_drop
 
 
 @dataclass
@@ -164,6 +163,7 @@ class ValuesInMemory(KeptValues):
         self._values: dict[int, Value] = {}  # by their first numbers
         self._current: dict[str, int] = {}  # by id, the first number of the value that the next method should find
         self._lost: list[Value] = []
+        self._rest_ended_at = inf  # after that, all nodes stop
 
     # --- The tables ---------------------------------------------------------------------------------------------------
 
@@ -261,21 +261,29 @@ class ValuesInMemory(KeptValues):
     # --- The log ------------------------------------------------------------------------------------------------------
 
     @override
+    async def at_rest(self) -> None:
+        await super().at_rest()
+        self._rest_ended_at = trio.current_time()
+
+    @override
     def finish(self) -> None:
-        """The stop of all nodes at the end of the run has lost the remaining values."""
-        if self._type.options.expire_after == inf:
-            self._lost += [value for first in self._current.values() if (value := self._values[first]).saved]
-
+        """The stop of all nodes at the end of the run has lost the remaining values. Its warnings report no earlier loss."""
         for value in self._lost:
-            last = value.stays[-1]
-            if self._is_logged(value):
-                self._type.figures["values in memory: lost, with a warning"] += 1
-            elif last.life.crashed and last.uid not in self._memories.missed_uids:
-                self._type.figures["values in memory: lost in a crash that no member has outlived"] += 1
-            else:
-                self.fail(f"no warning reports the loss of {self._type.name} {value}: {self._memories.warnings}")
+            self._check_logged(value, until=self._rest_ended_at)
 
-    def _is_logged(self, value: Value) -> bool:
-        """If a node fails in a move, the others may still take the previous node for the owner."""
-        warnings = [each for each in self._memories.warnings if repr(self._type.name) in each.text]
-        return any(each.node == stay.node and each.at >= stay.since for each in warnings for stay in value.stays[-2:])
+        if self._type.options.expire_after == inf:
+            for value in map(self._values.__getitem__, self._current.values()):
+                if value.saved:
+                    self._check_logged(value, until=inf)
+
+    def _check_logged(self, value: Value, until: float) -> None:
+        warnings = [each for each in self._memories.warnings if repr(self._type.name) in each.text and each.at <= until]
+        last = value.stays[-1]
+
+        # If a node fails in a move, the others may still take the previous node for the owner.
+        if any(stay.is_named_by(each) for each in warnings for stay in value.stays[-2:]):
+            self._type.figures["values in memory: lost, with a warning"] += 1
+        elif last.life.crashed and last.uid not in self._memories.missed_uids:
+            self._type.figures["values in memory: lost in a crash that no member has outlived"] += 1
+        else:
+            self.fail(f"no warning reports the loss of {self._type.name} {value}: {self._memories.warnings}")
