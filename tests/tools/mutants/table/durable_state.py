@@ -482,7 +482,7 @@ MUTANTS = [
         "D20-silent",
         "survivors do not log a loss",
         "cluster/memory/test_losses.py::test_crash_loses_the_values_of_its_node_and_survivors_name_their_types",
-        ("NodeMemory.cluster_changed", "names & self.kept_names", "()"),
+        ("NodeMemory.cluster_changed", "self._may_have_kept(member)", "()"),
     ),
     mutant(
         "D20-release",
