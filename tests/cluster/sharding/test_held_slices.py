@@ -1,6 +1,7 @@
 """A node sends the messages that it has held for a shard in slices, so that its other tasks keep running."""
 
 from collections.abc import AsyncIterator
+from itertools import pairwise
 
 import anyio
 import pytest
@@ -75,7 +76,8 @@ def release(next_host: str, lines_per_turn: int, *, leaves: bool = False) -> tup
 @pytest.mark.parametrize("next_host", ["n2", "n3"], ids=["here", "elsewhere"])
 def test_other_tasks_run_while_held_tells_are_released(next_host: str) -> None:
     _, held = release(next_host, 0)
-    assert len(set(held)) > 5
+    # Trio shuffles the tasks of each turn, so two slices of 100 can leave between two steps of another task.
+    assert max(before - after for before, after in pairwise([HELD, *held, 0])) <= 200
 
 
 @pytest.mark.parametrize("next_host", ["n2", "n3"], ids=["here", "elsewhere"])
