@@ -73,7 +73,7 @@ SPAWNING = {OURS: "local actors plain"}
 KINDS = {OURS: "method_kinds"}
 MONITORED = {OURS: "monitored_calls"}
 ACTOR_LOADS = {"Idle node": "idle", "One busy actor": "actor", "20 busy actors": "actors"}
-JOB_LOADS = {"In a thread": "thread", "... with a short switch interval": "switching", "With `process=True`": "process"}
+JOB_LOADS = {"In a thread": "thread", "With `process=True`": "process"}
 STORED_OPERATIONS = {"Call of an entity": "call_ms", "Async job": "async_job_ms", "Workflow of three steps": "workflow_ms"}
 PLAIN_OPERATIONS = {
     "Plain job with 1 000 queries": "plain_job_ms",
