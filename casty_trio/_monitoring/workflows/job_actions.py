@@ -5,7 +5,7 @@ from typing import Final
 import anyio
 from msgspec import UNSET
 
-from casty_trio._base.error_text import escaped
+from casty_trio._base.error_text import readable
 from casty_trio._base.logs import Log
 from casty_trio._monitoring.inspector_results import Triggered
 from casty_trio._monitoring.requests import ControlQueue, ControlSchedule, JobAction, TriggerSchedule
@@ -47,9 +47,11 @@ class JobActions:
                 raise RequestRefusedError(str(error)) from error
             except UnknownActorError as error:
                 raise RequestRefusedError("no node serves a workflow class, so no queue or schedule runs") from error
-            self._log.info("%s %s", asker, escaped(text))
+            self._log.info("%s %s", asker, readable(text))
             return result
-        raise AskTimeoutError(f"{escaped(request.name)} has not replied for {TIMEOUT:g} s: the action may still take effect")
+        raise AskTimeoutError(
+            f"{readable(request.name)} has not replied for {TIMEOUT:g} s: the action may still take effect"
+        )
 
     async def _carry_out(self, request: JobAction) -> tuple[Triggered | None, str]:
         match request:

@@ -12,7 +12,7 @@ import anyio
 from msgspec.structs import replace
 
 from casty_trio._actors.metrics.reports import NodeReport
-from casty_trio._base.error_text import escaped
+from casty_trio._base.error_text import readable
 from casty_trio._base.interfaces.member import Member, MemberStatus
 from casty_trio._base.refs.address import ActorAddress, format_address
 from casty_trio._monitoring import requests
@@ -144,7 +144,7 @@ class ClusterView:
         found = [member for member in self._members if member.node_id == node_id]
         if not found:
             known = ", ".join(member.node_id for member in self._members)
-            raise RequestRefusedError(f"{escaped(node_id)} is not a member: these are {known}")
+            raise RequestRefusedError(f"{readable(node_id)} is not a member: these are {known}")
         if uid and not (found := [member for member in found if member.uid == uid]):
             raise RequestRefusedError(f"{node_id} has joined again as a new member, so nothing was done: check it first")
         return found
@@ -300,10 +300,10 @@ class ClusterView:
             if top_level in types and len(below) == 1:
                 return await self._entity(requests.GetEntity(top_level, unquote(below[0])))
             if best.activity is None and not parts.silent:
-                raise RequestRefusedError(f"no member runs an actor at /{escaped(request.id)}")
+                raise RequestRefusedError(f"no member runs an actor at /{readable(request.id)}")
         elif best.shard is None and not parts.silent and stored == EntityDetail(request.type, request.id):
             if request.type in types:
-                raise RequestRefusedError(f"there is no workflow {escaped(request.type)}/{escaped(request.id)}")
+                raise RequestRefusedError(f"there is no workflow {readable(request.type)}/{readable(request.id)}")
             raise _unknown_type(request.type, types)
 
         if best.state is not None:
@@ -355,4 +355,4 @@ class ClusterView:
 
 def _unknown_type(name: str, types: Sequence[str]) -> RequestRefusedError:
     known = ", ".join(types) or "none"
-    return RequestRefusedError(f"no member has the sharded type {escaped(name)}: the types are {known}")
+    return RequestRefusedError(f"no member has the sharded type {readable(name)}: the types are {known}")
