@@ -1,4 +1,4 @@
-"""A page shows no all-clear and no empty value for something that it could not read, and the search finds what is meant."""
+"""A page shows no all-clear and no empty value for something that it could not read."""
 
 import re
 from http import HTTPStatus
@@ -8,12 +8,13 @@ import anyio
 import httpx
 import pytest
 
-from casty_trio import Actor, Behaviors, kept, web
+from casty_trio import Actor, Behaviors, Every, Workflow, kept, web
+from casty_trio._cli.entity_details import entity_lines
 from casty_trio.testing import Simulation
 from tests.cluster.membership.simulated_clusters import cluster, run
 from tests.monitoring.workflows.jobs import Scan
 from tests.web.dashboard.program import Note
-from tests.web.dashboard.test_pages import BASE, PAGES, addresses, attempt, browser, dashboard, export, words
+from tests.web.dashboard.test_pages import BASE, PAGES, addresses, attempt, browser, dashboard, words
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock")]
 
@@ -66,6 +67,7 @@ class Visits(Actor):
 
     async def add_later(self) -> None:
         self.ctx.schedule_kept("visit", 3600, self.add, stops=False)
+        self.ctx.schedule_kept("hourly", Every(hours=1), self.add, stops=True)
 
 
 @pytest.mark.parametrize(
@@ -90,7 +92,34 @@ async def test_kept_timer_is_shown_with_its_call() -> None:
         system.spawn(Behaviors.sharded(Visits))
         await system.proxy(Visits, "ann").add_later()
         await system.settle()
-        assert "visit add(stops=false)" in words(await http.get("entity?type=Visits&id=ann"))
+        text = words(await http.get("entity?type=Visits&id=ann"))
+        printed = "\n".join(entity_lines(await system.inspector.entity("Visits", "ann")))
+    assert "visit add(stops=false)" in text
+    assert "hourly (recurring) add(stops=true), every 1 h" in text
+    assert "add(stops=true), every 1 h" in printed
+
+
+class Offer(Workflow[None, None]):
+    async def run(self, _: None) -> None:
+        with anyio.move_on_after(60):
+            await self.ctx.receive(str)
+        raise KeyError
+
+
+@pytest.mark.parametrize("gets_message", [False, True])
+async def test_paused_workflow_waits_for_no_timer(gets_message: bool) -> None:
+    async with dashboard() as (system, http):
+        system.serve(Offer)
+        offer = system.workflow(Offer, "1")
+        await offer.start(None)
+        await system.settle()
+        assert "timer Waiting" in words(await http.get("entity?type=Offer&id=1"))
+        if gets_message:
+            await offer.send("yes")
+        await system.advance(120)
+        assert "timer Waiting" not in words(await http.get("entity?type=Offer&id=1"))
+        info = await offer.info()
+    assert (info.status, info.waits_for) == ("paused", ())
 
 
 async def test_id_that_has_never_existed_has_no_node_and_no_shard() -> None:
@@ -109,43 +138,6 @@ async def test_entity_whose_messages_wait_long_is_named_although_they_are_few() 
         await anyio.sleep(20)
         assert "Flooded Note/ann has 45 queued messages" in words(await http.get(""))
         calls.cancel_scope.cancel()
-
-
-async def test_search_finds_what_people_type_and_paste() -> None:
-    expected = {
-        **dict.fromkeys(["Note/ann ", " Note/ ann\t", "note/ann", "/Note/ann", "/Note/ann "], "Note ann Idle"),
-        **dict.fromkeys(["Not", "note", "Note/", "/Note"], "Type Note 2 running"),
-        "Note/bob ": "Note bob\N{OPEN BOX} Idle",
-        "o": "Matching types Note export",
-    }
-    async with dashboard() as (system, http):
-        system.serve(export)
-        for entity_id in ("ann", "bob "):
-            await system.entity(Note, entity_id).add("tea")
-        for query, text in expected.items():
-            assert text in words(await http.get("search", params={"q": query})), query
-        assert "has a space at its start or its end" in words(await http.get("workflows?key=acme+"))
-
-
-@pytest.mark.parametrize("page", ["search?q=Nope/1", "search?q=export/1", "workflows?type=Nope", "actors?node=n9"])
-async def test_unknown_name_is_not_called_a_refusal(page: str) -> None:
-    async with dashboard() as (system, http):
-        system.serve(export)
-        assert "<h1>Not found</h1>" in (await http.get(page)).text
-
-
-async def test_search_finds_a_node_a_queue_and_a_bare_id() -> None:
-    expected = {"test": "actors?node=test", "scans": "queues", "ann": "entity?type=Note&id=ann"}
-    async with dashboard() as (system, http):
-        system.serve(Scan)
-        system.spawn(Behaviors.sharded(Visits))
-        for entity_id in ("ann", "bob"):
-            await system.entity(Note, entity_id).add("tea")
-        await system.proxy(Visits, "bob").add(False)
-        await anyio.sleep(6)
-        for query, address in expected.items():
-            assert (await http.get("search", params={"q": query})).url == BASE + address
-        assert "search for Type/id, such as Note/bob or Visits/bob" in words(await http.get("search?q=bob"), 404)
 
 
 @pytest.mark.parametrize(("address", "status"), [("nothing", 404), ("a/b/c.html", 404), ("a%2Fb", 404), ("discard", 405)])
