@@ -97,7 +97,7 @@ async def test_search_finds_types_of_jobs_by_a_part_of_their_names() -> None:
         await system.job(send_parcel).start()  # no node serves it
         assert (await http.get("search?q=Send_Mail")).url.params["type"] == "shop.send_mail"
         assert (await http.get("search?q=shop.send_parcel")).url.params["type"] == "shop.send_parcel"
-        assert "Matching types shop.send_mail shop.send_parcel" in words(await http.get("search?q=send"))
+        assert "Type shop.send_mail Type shop.send_parcel" in words(await http.get("search?q=send"))
 
 
 class Approval(Workflow[None, None]):

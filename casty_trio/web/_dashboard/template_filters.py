@@ -51,6 +51,11 @@ def until(moment: float, now: float) -> Markup:
     )
 
 
+def clock_time(moment: float) -> Markup:
+    """The date and the second of a moment, for a text that no update changes."""
+    return _time(moment, f"{datetime.fromtimestamp(moment, UTC):%Y-%m-%d %H:%M:%S} UTC")
+
+
 def _time(moment: float, text: str) -> Markup:
     return Markup('<time datetime="{0:%Y-%m-%dT%H:%M:%SZ}" title="{0:%Y-%m-%d %H:%M:%S} UTC">{1}</time>').format(
         datetime.fromtimestamp(moment, UTC), text

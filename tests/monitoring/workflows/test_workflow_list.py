@@ -153,7 +153,7 @@ async def test_actions_need_the_permission_and_the_same_site() -> None:
 
 async def test_search_field_finds_a_job_by_its_id_alone() -> None:
     async with office() as system, browser(system, actions=False) as http:
-        assert (await http.get("search?q=a1")).url.raw_path == b"/workflows?prefix=a1"
+        assert (await http.get("search?q=a1")).url.raw_path == b"/entity?type=bounce&id=a1"
 
 
 async def test_failed_job_shows_its_traceback_but_no_secret() -> None:

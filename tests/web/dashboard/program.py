@@ -4,7 +4,7 @@ from dataclasses import dataclass, field
 
 import anyio
 
-from casty_trio import ApplicationError, Entity, Passivation
+from casty_trio import ApplicationError, ClusteredActorSystem, Entity, Passivation
 
 HOSTILE_IDS = {  # each id, and the text that a page shows for it
     "<script>alert(1)</script>": "<script>alert(1)</script>",
@@ -69,3 +69,12 @@ class Note(Entity[Lines], num_shards=12, timeout=3600, passivation=Passivation(i
         if not self.state.lines:
             raise NotWelcomeError(guest)
         self.state.lines.append(f"welcome, {guest}")
+
+
+class Memo(Note):
+    """A second type, whose ids may be those of notes."""
+
+
+def serve_with_memos(system: ClusteredActorSystem) -> None:
+    system.serve(Note)
+    system.serve(Memo)

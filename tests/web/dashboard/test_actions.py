@@ -12,7 +12,7 @@ import pytest
 from casty_trio import ClusteredActorSystem, Workflow
 from casty_trio.testing import Simulation, TestSystem
 from tests.cluster.membership.simulated_clusters import cluster, run
-from tests.web.dashboard.test_incidents import no_database
+from tests.web.dashboard.test_incidents import no_database, slowly
 from tests.web.dashboard.test_pages import browser, dashboard, export, words
 from tests.web.test_arguments_of_actions import busy_office, facts, forms
 
@@ -99,6 +99,25 @@ async def test_action_does_not_start_if_its_form_cannot_be_recorded(monkeypatch:
 
 
 @virtual_time
+@pytest.mark.parametrize(("read", "title"), [(slowly, "The store is slow"), (no_database, "The store is unavailable")])
+async def test_failed_action_names_the_store(read: Any, title: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with busy_office() as (system, http):
+        address, fields = await form_of(http, "messages", "discard")
+        with monkeypatch.context() as outage:
+            outage.setattr(system.store, "read", read)
+            text = words(await http.post(address, data=fields), 503)
+    assert title in text
+    assert "Offline" not in text
+
+
+@virtual_time
+async def test_notice_has_its_time() -> None:
+    async with busy_office() as (_, http):
+        text = words(await http.post("pause-queue?name=mail"))
+    assert re.search(r"The queue mail is paused\. at [\d-]+ \d\d:\d\d:\d\d UTC", text)
+
+
+@virtual_time
 async def test_action_that_has_failed_in_doubt_is_not_repeated(monkeypatch: pytest.MonkeyPatch) -> None:
     async with busy_office() as (system, http):
         address, fields = await form_of(http, "messages", "discard")
@@ -113,9 +132,9 @@ async def test_only_the_choice_removes_a_limit() -> None:
         system.serve(export)
         await system.settle()
         address, fields = await form_of(http, "queues", "set-queue-limits")
-        for wrong in [{"limit": each} for each in ("", "abc", "2.5", "inf")] + [{"limit": "3", "no_limit": "true"}]:
+        for wrong in [{"limit": each} for each in ("", "abc", "2.5", "inf", "1e30")] + [{"limit": "3", "no_limit": "true"}]:
             response = await http.post(address, data=fields | wrong)
-            assert "either enter a whole number, or choose 'No limit' Go back" in words(response, 400)
+            assert f"cannot be {wrong['limit']!r}: either enter a whole number from 1" in words(response, 400)
         for choice, limit in (({"limit": " 3.0"}, 3), ({"limit": "", "no_limit": "true"}, None)):
             await http.post(address, data=fields | choice)
             assert (await system.queues.info("export")).limit == limit

@@ -19,13 +19,14 @@ from tests.monitoring.workflows.jobs import Nightly, Scan
 from tests.stores.postgres import crash, postgres_server
 from tests.web.dashboard.mail import run_job, send_invoice, send_reminder
 from tests.web.dashboard.nodes import TOKEN, Nodes, running_nodes
-from tests.web.dashboard.program import HOSTILE_IDS, Note
+from tests.web.dashboard.program import HOSTILE_IDS, Memo, Note
 from tests.web.dashboard.proxy import proxy_to
 
 pytestmark = pytest.mark.servers
 
 PHONE = 360  # pixels
 OVERFLOW = "[...document.querySelectorAll('html, .scroll')].some(each => each.scrollWidth > each.clientWidth)"
+SMALL_TARGETS = "all => all.filter(each => Math.min(each.offsetWidth, each.offsetHeight) < 44).map(each => each.outerHTML)"
 
 
 @pytest.fixture
@@ -80,6 +81,30 @@ def test_hostile_ids_and_states_are_shown_and_linked(node: Nodes, page: Page) ->
         page.goto(url + address)
         assert not page.evaluate(OVERFLOW), address
     assert findings == []
+
+
+def test_search_offers_a_choice_and_finds_a_running_entity_while_the_store_is_locked(tmp_path: Path, page: Page) -> None:
+    def search(text: str) -> None:
+        page.get_by_role("textbox", name="Go to").fill(text)
+        with page.expect_navigation():
+            page.keyboard.press("Enter")
+
+    with running_nodes(tmp_path, 1, "tests.web.dashboard.program:serve_with_memos") as node:
+        log_in(page, node)
+        for cls, entity_id in ((Note, "a/b/c"), (Note, "tea"), (Memo, "tea")):
+            node.portal.call(node.client.entity(cls, entity_id).add, cls.__name__)
+        page.goto(node.urls["n1"])
+        search("tea")
+        expect(page.get_by_role("list", name="Matches").get_by_role("link")).to_have_text(["Memo/tea", "Note/tea"])
+        page.get_by_role("link", name="Memo/tea").click()
+        expect(page.get_by_role("region", name="State")).to_contain_text('"Memo"')
+
+        with closing(sqlite3.connect(tmp_path / "store.db")) as database:
+            database.execute("BEGIN IMMEDIATE")
+            node.portal.start_task_soon(node.client.entity(Note, "bob").write, "tea")
+            expect(page.locator("main")).to_contain_text("cannot be read")
+            search("a/b/c")
+            expect(page.locator("h1")).to_have_text("a/b/c")
 
 
 def test_an_update_keeps_focus_selection_scroll_position_and_typed_text(node: Nodes, page: Page) -> None:
@@ -339,6 +364,7 @@ def test_second_tap_of_a_double_tap_neither_confirms_nor_closes_the_question(nod
     page.set_viewport_size({"width": 390, "height": 720})
     page.goto(f"{node.urls['n1']}messages")
     expect(page.get_by_role("button", name="Discard")).to_be_visible()
+    assert page.locator(".button:visible, .field:visible, .tabs a").evaluate_all(SMALL_TARGETS) == []
     browser = page.context.new_cdp_session(page)
     browser.send("Emulation.setTouchEmulationEnabled", {"enabled": True})
     browser.send("Animation.setPlaybackRate", {"playbackRate": 0})  # so each tap is quick, also on a busy machine
@@ -353,7 +379,7 @@ def test_second_tap_of_a_double_tap_neither_confirms_nor_closes_the_question(nod
 
     browser.send("Animation.setPlaybackRate", {"playbackRate": 1})
     question.get_by_role("button", name="Discard").click()
-    expect(page.get_by_role("status")).to_have_text(re.compile(r"The message is discarded.\s*$"))
+    expect(page.get_by_role("status")).to_have_text(re.compile(r"The message is discarded. at "))
 
 
 @pytest.fixture
@@ -371,6 +397,19 @@ def test_limit_that_is_typed_after_a_tab_replaces_the_value(scans: Nodes, page: 
         page.keyboard.press(key)
     expect(page.get_by_role("status")).to_contain_text("The queue scans now has the limit 5 in the whole cluster.")
     assert scans.portal.call(scans.client.queues.info, "scans").limit == 5
+
+
+def test_resumed_page_is_live_only_after_its_immediate_update(scans: Nodes, page: Page) -> None:
+    page.clock.install(time=0)
+    page.clock.pause_at(3600)  # no timer of the page fires
+    page.reload()
+    page.locator("#live").click()
+    scans.portal.call(scans.client.queues.pause, "scans")
+    with page.expect_request(page.url):
+        assert page.locator("#live").evaluate("live => (live.click(), live.textContent)") == "Updating"
+    page.clock.resume()
+    expect(page.get_by_role("button", name="Resume", exact=True)).to_be_visible()
+    expect(page.locator("#live")).to_have_text("Live")
 
 
 def test_two_operators_who_change_different_limits_keep_both(scans: Nodes, page: Page) -> None:

@@ -213,7 +213,7 @@ async def test_page_has_its_buttons_or_names_the_option_for_them(page: str, acti
 
 async def test_a_wrong_address_gets_a_page_with_the_reason() -> None:
     async with dashboard(actions=True) as (_, http):
-        assert "has the type Nope" in words(await http.get("search?q=Nope"), 404)
+        assert "has the type Nope" in words(await http.get("type?name=Nope"), 404)
         assert "lacks the parameter id" in words(await http.get("entity?type=Note"), 400)
         assert "must be a number" in words(await http.get("messages?after=x"), 400)
         assert "n9" in words(await http.post("drain?node=n9"), 400)

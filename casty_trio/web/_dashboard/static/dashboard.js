@@ -62,6 +62,7 @@ function patchChildren(old, fresh) {
 
 let updated = new Date();
 let failure = "";
+let isBehind = false; // whether no update has arrived since the page was paused or hidden
 
 async function update() {
   const overdue = setTimeout(() => {
@@ -79,6 +80,7 @@ async function update() {
       document.title = page.title;
       updated = new Date();
       failure = "";
+      isBehind = false;
     }
   } catch {
     failure = "does not reply";
@@ -98,11 +100,13 @@ function showState() {
   banner.classList.toggle("paused", isPaused());
   root.classList.toggle("stale", Boolean(failure));
 
-  const state = isPaused() ? "Paused" : failure ? "Offline" : document.getElementById("content").dataset.state;
+  const current = isBehind ? "Updating" : document.getElementById("content").dataset.state;
+  const state = isPaused() ? "Paused" : failure ? "Offline" : current;
   const live = document.getElementById("live");
   live.querySelector(".label").textContent = state;
   live.classList.toggle("good", state === "Live");
   live.classList.toggle("bad", state !== "Live");
+  live.classList.toggle("quiet", state === "Paused" || state === "Updating");
 }
 
 // A limit has either a number or the choice "No limit". `changed` is the control that the user has just changed.
@@ -135,24 +139,39 @@ addEventListener("keydown", (event) => {
 // The browser may keep a page for its button "Back", with old data, used forms, and a session that has ended.
 addEventListener("pageshow", (event) => event.persisted && location.reload());
 
-addEventListener("DOMContentLoaded", async () => {
+async function keepUpToDate() {
+  let endDelay;
+  function catchUp() {
+    isBehind = true;
+    showState();
+    endDelay();
+  }
   const live = document.getElementById("live");
-  document.getElementById("theme").addEventListener("click", switchTheme);
   live.addEventListener("click", () => {
     live.ariaPressed = String(!isPaused());
-    showState();
+    catchUp();
   });
-  addEventListener("keydown", (event) => {
-    if (event.key !== "/" || event.target.matches("input, select")) return;
-    event.preventDefault();
-    document.getElementById("search").focus();
-  });
+  document.addEventListener("visibilitychange", catchUp);
+
   let delay = INTERVAL;
-  while ("updates" in document.body.dataset) {
-    await new Promise((resolve) => setTimeout(resolve, delay));
+  while (true) {
+    await new Promise((resolve) => {
+      endDelay = resolve;
+      setTimeout(resolve, delay);
+    });
     const started = performance.now();
     if (!document.hidden && !isPaused()) await update();
     // A slow search must not keep the store busy.
     if (document.querySelector(".filters")) delay = Math.min(INTERVAL + 10 * (performance.now() - started), TIMEOUT);
   }
+}
+
+addEventListener("DOMContentLoaded", () => {
+  document.getElementById("theme").addEventListener("click", switchTheme);
+  addEventListener("keydown", (event) => {
+    if (event.key !== "/" || event.target.matches("input, select")) return;
+    event.preventDefault();
+    document.getElementById("search").focus();
+  });
+  if ("updates" in document.body.dataset) keepUpToDate();
 });
