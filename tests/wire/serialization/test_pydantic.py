@@ -296,6 +296,63 @@ def test_constraints_apply_to_a_field_whose_validator_only_normalizes(name: str)
         round_trip(Codec(), Signup.model_construct(password="", name=name))
 
 
+def add_tag(tags: list[list[str]]) -> list[list[str]]:
+    tags[0].append("added")
+    return tags
+
+
+class Tags(BaseModel):
+    tags: list[list[str]]
+
+
+class TagsOfModelValidator(Tags):
+    @pydantic.model_validator(mode="after")
+    def add(self) -> Self:
+        add_tag(self.tags)
+        return self
+
+
+class TagsOfFieldValidator(BaseModel):
+    inner: Annotated[Tags, pydantic.AfterValidator(lambda inner: add_tag(inner.tags))]
+
+
+class TagsOfFactory(BaseModel):
+    inner: Tags
+    more: list[list[str]] = Field(default_factory=lambda data: add_tag(data["inner"].tags), init=False)
+
+
+@pytest.mark.parametrize(
+    "model",
+    [
+        TagsOfModelValidator.model_construct(tags=[["a"]]),
+        TagsOfFieldValidator.model_construct(inner=Tags(tags=[["a"]])),
+        TagsOfFactory.model_construct(inner=Tags(tags=[["a"]]), more=[]),
+        Page[TagsOfModelValidator].model_construct(items=[TagsOfModelValidator.model_construct(tags=[["a"]])]),
+    ],
+    ids=["model validator", "field validator", "factory", "nested"],
+)
+def test_check_does_not_change_the_received_model(model: BaseModel) -> None:
+    assert round_trip(Codec(), model) == model
+
+
+def test_model_that_only_has_constraints_is_decoded_once() -> None:
+    created = []
+
+    @dataclass
+    class Part:
+        def __post_init__(self) -> None:
+            created.append(self)
+
+    class Whole(BaseModel):
+        part: Part
+        tags: list[str] = Field(default_factory=list, max_length=2)
+
+    whole = Whole(part=Part())
+    created.clear()
+    copy = round_trip(Codec(), whole)
+    assert created == [copy.part]
+
+
 def test_stored_model_is_read_although_it_is_no_longer_valid() -> None:
     class Offer(BaseModel):
         until: pydantic.FutureDate
