@@ -10,7 +10,7 @@ import pytest
 from pydantic import AliasChoices, BaseModel, Field, RootModel, model_validator
 
 from casty_trio._base.refs.ref import ActorRef
-from casty_trio._wire.serialization.json_values import from_json, model_input_from_json
+from casty_trio._wire.serialization.json_values import from_json, model_input_from_json, to_json
 
 
 def test_ref_cannot_be_made_from_json() -> None:
@@ -98,3 +98,21 @@ def test_name_of_a_field_is_refused_if_its_model_reads_only_an_alias() -> None:
 @pytest.mark.parametrize("annotation", [Any, dict[str, Any], Open, Legacy])
 def test_type_that_may_use_any_key_gets_it(annotation: Any) -> None:
     assert "JPY" in repr(from_json(msgspec.Raw('{"old": "JPY"}'), annotation))
+
+
+class Ring(BaseModel, extra="allow"):
+    keys: list[str]
+
+
+class Basket(BaseModel):
+    items: list[str]
+
+    def __iter__(self):
+        return iter(self.items)
+
+
+@pytest.mark.parametrize(
+    ("model", "json"), [(Ring(keys=["a"], more=1), '{"keys":["a"],"more":1}'), (Basket(items=["ab"]), '{"items":["ab"]}')]
+)
+def test_model_that_resembles_a_container_is_written_with_its_fields(model: BaseModel, json: str) -> None:
+    assert to_json(model) == json
