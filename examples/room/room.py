@@ -4,7 +4,7 @@ import re
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from copy import deepcopy
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import anyio
 
@@ -23,8 +23,8 @@ from casty_trio import (
     reentrant,
 )
 
-HISTORY = 100  # messages
-HEARTBEAT = 10  # seconds between the visits of a connection
+HISTORY = 100  # messages of a room, and ids of each user's posts
+HEARTBEAT = 2  # seconds between the visits of a connection; the page suspects an outage after 5
 ABSENCE = 45  # seconds without a visit, after which it counts as gone; more than the recovery from a crash takes
 
 
@@ -54,6 +54,7 @@ class State:
     version: int = 0
     messages: list[Message] = field(default_factory=list[Message])
     online: dict[str, str] = field(default_factory=dict[str, str])  # the user of each connection
+    posted: dict[str, list[str]] = field(default_factory=dict[str, list[str]])  # the ids of each user's last posts
 
 
 @dataclass
@@ -83,7 +84,7 @@ class Room(Actor):
     @idempotent
     async def snapshot(self) -> State:
         async with self._lock:
-            return deepcopy(self.state)
+            return deepcopy(replace(self.state, posted={}))
 
     @idempotent
     async def post(self, post_id: str, text: str) -> None:
@@ -91,9 +92,12 @@ class Room(Actor):
         user = CALLER.get().user
         message = Message(f"{user}/{post_id}", user, text)
         async with self._lock:
-            if self._find(message.id):
+            posted = self.state.posted.get(user, [])
+            if post_id in posted:  # its message may be gone, if others have written much during an outage
                 return
-            if text.endswith("?"):  # the timer is saved together with the question
+            self.state.posted[user] = [*posted, post_id][-HISTORY:]
+            if text.endswith(("?", "\N{ARABIC QUESTION MARK}", "\N{FULLWIDTH QUESTION MARK}")):
+                # The timer is saved together with the question.
                 answer_id = f"bot/{message.id}"
                 self.ctx.schedule_kept(answer_id, 0, self._answer, answer_id, text)
             await self._write(message)

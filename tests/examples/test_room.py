@@ -39,6 +39,19 @@ def test_room_keeps_a_repeated_post_once_and_forgets_the_oldest():
     simulate(scenario, seed=1)
 
 
+def test_post_that_is_repeated_after_others_have_pushed_it_out_does_not_return():
+    async def scenario(sim):
+        async with lobby(sim) as (_, _, room):
+            await room.post("1", "from ann")
+            with CALLER.set(Caller("acme", "bob")):
+                for number in range(HISTORY):
+                    await room.post(str(number), "from bob")
+            await room.post("1", "from ann")
+            assert [message.text for message in (await room.snapshot()).messages] == ["from bob"] * HISTORY
+
+    simulate(scenario, seed=1)
+
+
 def test_connection_without_visits_goes_offline_also_after_a_deploy():
     async def scenario(sim):
         async with lobby(sim) as (cluster, _, room):

@@ -4,6 +4,7 @@ import json
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from itertools import islice
 from threading import Event
 
 import pytest
@@ -25,7 +26,7 @@ POSTS = HISTORY // 2 - 5  # of each user, so that a room forgets none
 
 
 def open_room(gateway, room, user):
-    return connect(f"ws://127.0.0.1:{gateway.port}/rooms/{room}?token={user}", proxy=None)
+    return connect(f"ws://127.0.0.1:{gateway.port}/room?room_id={room}&token={user}", proxy=None)
 
 
 class User:
@@ -136,7 +137,7 @@ def test_deploy_and_kills_lose_no_post_show_none_twice_and_finish_each_answer(tm
 
 
 def test_gateway_refuses_unknown_users_bad_rooms_and_bad_posts(tmp_path):
-    bad_posts = ["{", b"{}", '{"id": "1", "text": "\\ud800"}', json.dumps({"id": "1", "text": "x" * 501})]
+    bad_posts = ["{", b"{}", '{"id": "1", "text": "\\ud800"}', '{"id": "../1", "text": "hi"}']
     with Servers(tmp_path, str(tmp_path / "rooms.db")) as servers:
         servers.node()
         gateway = servers.gateway()
@@ -150,4 +151,9 @@ def test_gateway_refuses_unknown_users_bad_rooms_and_bad_posts(tmp_path):
                 socket.send(post)
                 with pytest.raises(ConnectionClosed, match=r"1008.*not valid"):
                     list(socket)
+        with open_room(gateway, "acme/lobby", "ann") as socket:
+            for text in ("  ", "x" * 501, "x" * 500):
+                socket.send(json.dumps({"id": "1", "text": text}))
+            answers = (update["type"] for update in map(json.loads, socket) if "id" in update)
+            assert list(islice(answers, 3)) == ["Rejected", "Rejected", "Confirmed"]
         assert not any("Traceback" in server.log for server in servers.all)
