@@ -47,8 +47,8 @@ async def hold(cls: type[Actor], started: asyncio.Event) -> None:
 async def test_system_ends_if_all_tasks_are_cancelled_in_any_round_of_a_start(cls: type[Actor], cancels: int) -> None:
     """L18"""
     others = asyncio.all_tasks()
+    started = asyncio.Event()
     for rounds in range(ROUNDS):
-        started = asyncio.Event()
         holder = asyncio.create_task(hold(cls, started))
         for _ in range(rounds):
             await asyncio.sleep(0)
