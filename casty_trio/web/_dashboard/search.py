@@ -13,7 +13,7 @@ from casty_trio._monitoring.inspector import Inspector, workflows_with_id
 from casty_trio._monitoring.inspector_results import ClusterDetail, EntityDetail, Workflows
 from casty_trio._monitoring.problem_detection import queues_of
 from casty_trio._stores.state_store import is_storable
-from casty_trio.errors import RequestRefusedError
+from casty_trio.errors import RequestRefusedError, SettingsError
 from casty_trio.web._dashboard.pages import Variables, Visit, is_blank, together
 from casty_trio.web._dashboard.summaries import types_of
 from casty_trio.web._dashboard.template_filters import link
@@ -48,6 +48,7 @@ async def search(visit: Visit) -> str | Variables:
     )
     cluster: ClusterDetail = found["cluster"]
     page: Workflows = found["page"]
+    with_id: Workflows = found["with_id"]
     types = {name: link("type", name=name) for name in types_of(cluster)}
     types |= {name: link("workflows", type=name) for name in page.types}
 
@@ -56,7 +57,12 @@ async def search(visit: Visit) -> str | Variables:
         return types[type_name]
 
     named = _named_entities(text, list(types))
-    matches = await _existing(inspector, named) or await _whole_names(inspector, text, cluster, found["with_id"])
+    entities = await _look_up(inspector, named)
+    matches = _existing(entities)
+    if not matches:
+        entities += await _look_up(inspector, _entities_with_id(text, cluster))
+        matches = _node_and_queue(term, cluster) + _existing(entities)
+        matches += [_match("Workflow", each.type, each.id) for each in with_id.workflows]
     if not matches:
         matches = _types_with_part(type_name, types)
         if page.workflows and is_storable(term):
@@ -64,10 +70,12 @@ async def search(visit: Visit) -> str | Variables:
 
     if len(matches) == 1:
         return matches[0].address
-    if named and not matches:  # the page of the entity explains what is missing, or what could not be read
+    if named and not matches and named[0][0] in ("", *types):  # its page explains what is missing, or could not be read
         return link("entity", type=named[0][0], id=named[0][1])
-    store_error = page.store_error or found["with_id"].store_error
-    return {"term": term, "matches": matches, "silent": cluster.silent, "store_error": store_error}
+
+    store_error = next((each.store_error for each in (page, with_id, *entities) if each.store_error), None)
+    silent = sorted({node for each in (cluster, *entities) for node in each.silent})
+    return {"term": term, "matches": matches, "silent": silent, "store_error": store_error}
 
 
 def _spellings(entity_id: str) -> list[str]:
@@ -76,51 +84,55 @@ def _spellings(entity_id: str) -> list[str]:
 
 
 def _named_entities(text: str, types: list[str]) -> list[tuple[str, str]]:
-    """Return the types and the ids that ``text`` names as ``Type/id``. A path, as in the log, has an empty type."""
+    """Return the types and the ids that ``text`` names as ``Type/id``. A path, as in the log, has an empty type.
+
+    A type that is not in ``types`` counts, too: the store may have its entities while its nodes are silent or gone.
+    """
     name, _, entity_id = text.partition("/")
     name = name.strip()
     if not name:
         return [("", entity_id.rstrip())]
 
     meant = [name] if name in types else [each for each in types if each.casefold() == name.casefold()]
-    return [(each, spelling) for each in meant for spelling in _spellings(entity_id)]
+    return [(each, spelling) for each in meant or [name] for spelling in _spellings(entity_id)]
 
 
-async def _whole_names(inspector: Inspector, text: str, cluster: ClusterDetail, with_id: Workflows) -> list[Match]:
-    """Return the node, the queue, the entities and the workflows that have ``text`` as their name or id."""
-    term = text.rstrip()
-    matches = list[Match]()
-    if any(member.node == term for member in cluster.members):
-        matches.append(Match("Node", term, link("actors", node=term)))
-    if any(queue.name == term for queue in queues_of(cluster)):
-        matches.append(Match("Queue", term, "queues"))
-
+def _entities_with_id(text: str, cluster: ClusterDetail) -> list[tuple[str, str]]:
+    """Return the types and the ids of the entities that ``text`` may mean as a bare id."""
     sharded = [
         name for name, reports in types_of(cluster).items() if any(each.kind == "sharded" for each in reports.values())
     ]
-    keys = [(name, spelling) for name in sharded if not is_internal_type(name) for spelling in _spellings(text)]
-    matches += await _existing(inspector, keys)
-    return matches + [_match("Workflow", each.type, each.id) for each in with_id.workflows]
+    return [(name, spelling) for name in sharded if not is_internal_type(name) for spelling in _spellings(text)]
 
 
-async def _existing(inspector: Inspector, keys: list[tuple[str, str]]) -> list[Match]:
-    """Look up entities by their types and ids, and return those that run or are stored."""
+def _node_and_queue(name: str, cluster: ClusterDetail) -> list[Match]:
+    matches = list[Match]()
+    if any(member.node == name for member in cluster.members):
+        matches.append(Match("Node", name, link("actors", node=name)))
+    if any(queue.name == name for queue in queues_of(cluster)):
+        matches.append(Match("Queue", name, "queues"))
+    return matches
 
-    async def look_up(type_name: str, entity_id: str) -> EntityDetail | None:
-        with suppress(RequestRefusedError):
-            found = await inspector.entity(type_name, entity_id)
-            # The members report a running entity also while the store cannot be read.
-            if not is_blank(replace(found, store_error=None)):
-                return found
+
+async def _look_up(inspector: Inspector, keys: list[tuple[str, str]]) -> list[EntityDetail]:
+    """Look up entities by their types and ids. Those that the inspector refuses as unknown or invalid are left out."""
+
+    async def look_up_one(type_name: str, entity_id: str) -> EntityDetail | None:
+        with suppress(RequestRefusedError, SettingsError):
+            return await inspector.entity(type_name, entity_id)
         return None
 
-    matches = list[Match]()
+    entities = list[EntityDetail]()
     for batch in batched(keys, MAX_LOOKUPS, strict=False):
-        results = await together(**{str(key): partial(look_up, *key) for key in batch})
-        matches += [
-            _match("Workflow" if each.workflow else "Entity", each.type, each.id) for each in results.values() if each
-        ]
-    return sorted(matches)
+        results = await together(**{str(key): partial(look_up_one, *key) for key in batch})
+        entities += filter(None, results.values())
+    return entities
+
+
+def _existing(entities: list[EntityDetail]) -> list[Match]:
+    """Return the entities that run or are stored. The members report a running one also while the store cannot be read."""
+    existing = (each for each in entities if not is_blank(replace(each, store_error=None)))
+    return sorted(_match("Workflow" if each.workflow else "Entity", each.type, each.id) for each in existing)
 
 
 def _match(kind: str, type_name: str, entity_id: str) -> Match:

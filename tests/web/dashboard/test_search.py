@@ -4,11 +4,12 @@ import anyio
 import pytest
 
 from casty_trio import Behaviors
+from casty_trio.testing import TestSystem
 from tests.helpers.event_loops import long_on_asyncio
 from tests.monitoring.workflows.jobs import Scan
 from tests.web.dashboard.program import Note
 from tests.web.dashboard.test_incidents import Visits, slowly
-from tests.web.dashboard.test_pages import BASE, addresses, dashboard, export, words
+from tests.web.dashboard.test_pages import BASE, addresses, browser, dashboard, export, words
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("autojump_clock"), long_on_asyncio]
 
@@ -44,7 +45,7 @@ async def test_search_finds_an_entity_by_its_bare_id(bare_id: str) -> None:
         assert dict((await http.get("search", params={"q": bare_id})).url.params) == {"type": "Note", "id": bare_id}
 
 
-@pytest.mark.parametrize("text", ["x" * 3000, "a\0b"], ids=["long", "NUL"])
+@pytest.mark.parametrize("text", ["x" * 3000, "x" * 300 + "/1", "a\0b"], ids=["long", "long type", "NUL"])
 async def test_text_that_no_store_can_have_is_not_found(text: str) -> None:
     async with dashboard() as (_, http):
         assert "Not found" in words(await http.get("search", params={"q": text}), 404)
@@ -87,6 +88,20 @@ async def test_search_finds_a_running_entity_while_the_store_hangs(monkeypatch: 
         text = words(await http.get("search?q=bob"))
     assert "The store is slow" in text
     assert "Not found" not in text
+
+
+async def test_search_names_the_slow_store_if_only_entities_cannot_be_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with dashboard() as (system, http):
+        await system.settle()
+        monkeypatch.setattr(system.store, "read", slowly)
+        assert "The store is slow" in words(await http.get("search?q=ann"))
+
+
+async def test_search_finds_a_stored_entity_whose_type_no_member_has() -> None:
+    async with dashboard() as (earlier, _):
+        await earlier.entity(Note, "ann").add("tea")
+    async with TestSystem(store=earlier.store) as system, browser(system) as http:
+        assert "tea" in words(await http.get("search?q=Note/ann"))
 
 
 @pytest.mark.parametrize("page", ["search?q=Zoë/x", "search?q=export/Zoë", "workflows?type=Zoë", "actors?node=Zoë"])
