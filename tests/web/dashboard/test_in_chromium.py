@@ -10,7 +10,7 @@ from pathlib import Path
 
 import httpx
 import pytest
-from playwright.sync_api import Page, expect
+from playwright.sync_api import Page, Route, expect
 
 from casty_trio import Every
 from casty_trio.errors import ActorFailedError
@@ -410,6 +410,19 @@ def test_resumed_page_is_live_only_after_its_immediate_update(scans: Nodes, page
     page.clock.resume()
     expect(page.get_by_role("button", name="Resume", exact=True)).to_be_visible()
     expect(page.locator("#live")).to_have_text("Live")
+
+
+def test_update_that_began_before_a_pause_does_not_make_the_page_live(scans: Nodes, page: Page) -> None:
+    page.clock.install(time=0)
+    page.clock.pause_at(3600)
+    page.reload()
+    held: list[Route] = []
+    page.route(page.url, lambda route: held.append(route))
+    for _ in range(4):  # the first resume starts an update, which is still on its way at the second
+        page.locator("#live").click()
+    with page.expect_request(page.url):
+        held[0].continue_()
+    assert page.locator("#live").text_content() == "Updating"
 
 
 def test_two_operators_who_change_different_limits_keep_both(scans: Nodes, page: Page) -> None:

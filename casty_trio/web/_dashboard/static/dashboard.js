@@ -62,9 +62,11 @@ function patchChildren(old, fresh) {
 
 let updated = new Date();
 let failure = "";
-let isBehind = false; // whether no update has arrived since the page was paused or hidden
+let interruptions = 0; // how often the page was paused, resumed, hidden or shown
+let caughtUp = 0; // how many of these came before the request for the data that the page shows
 
 async function update() {
+  const interruptionsBefore = interruptions;
   const overdue = setTimeout(() => {
     failure ||= "does not reply";
     showState();
@@ -80,7 +82,7 @@ async function update() {
       document.title = page.title;
       updated = new Date();
       failure = "";
-      isBehind = false;
+      caughtUp = interruptionsBefore;
     }
   } catch {
     failure = "does not reply";
@@ -100,7 +102,7 @@ function showState() {
   banner.classList.toggle("paused", isPaused());
   root.classList.toggle("stale", Boolean(failure));
 
-  const current = isBehind ? "Updating" : document.getElementById("content").dataset.state;
+  const current = caughtUp < interruptions ? "Updating" : document.getElementById("content").dataset.state;
   const state = isPaused() ? "Paused" : failure ? "Offline" : current;
   const live = document.getElementById("live");
   live.querySelector(".label").textContent = state;
@@ -140,11 +142,11 @@ addEventListener("keydown", (event) => {
 addEventListener("pageshow", (event) => event.persisted && location.reload());
 
 async function keepUpToDate() {
-  let endDelay;
+  let nextUpdate = Promise.withResolvers();
   function catchUp() {
-    isBehind = true;
+    interruptions += 1;
     showState();
-    endDelay();
+    nextUpdate.resolve();
   }
   const live = document.getElementById("live");
   live.addEventListener("click", () => {
@@ -155,10 +157,9 @@ async function keepUpToDate() {
 
   let delay = INTERVAL;
   while (true) {
-    await new Promise((resolve) => {
-      endDelay = resolve;
-      setTimeout(resolve, delay);
-    });
+    setTimeout(nextUpdate.resolve, delay);
+    await nextUpdate.promise;
+    nextUpdate = Promise.withResolvers();
     const started = performance.now();
     if (!document.hidden && !isPaused()) await update();
     // A slow search must not keep the store busy.
