@@ -353,6 +353,20 @@ def test_model_that_only_has_constraints_is_decoded_once() -> None:
     assert created == [copy.part]
 
 
+@pydantic.dataclasses.dataclass
+class LineWithNote:
+    line: Line
+    note: str
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.line, name)
+
+
+def test_dataclass_that_forwards_attributes_to_a_model_is_not_taken_for_one() -> None:
+    value = LineWithNote(Line(count=1), "gift")
+    assert round_trip(Codec(), value) == reloaded(value) == value
+
+
 def test_stored_model_is_read_although_it_is_no_longer_valid() -> None:
     class Offer(BaseModel):
         until: pydantic.FutureDate
