@@ -23,7 +23,7 @@ from casty_trio import (
     reentrant,
 )
 
-HISTORY = 100  # messages of a room, and ids of each user's posts
+HISTORY = 100  # a room keeps so many messages, and so many ids for each of so many users
 HEARTBEAT = 2  # seconds between the visits of a connection; the page suspects an outage after 5
 ABSENCE = 45  # seconds without a visit, after which it counts as gone; more than the recovery from a crash takes
 
@@ -92,10 +92,12 @@ class Room(Actor):
         user = CALLER.get().user
         message = Message(f"{user}/{post_id}", user, text)
         async with self._lock:
-            posted = self.state.posted.get(user, [])
-            if post_id in posted:  # its message may be gone, if others have written much during an outage
+            posted = self.state.posted
+            if post_id in posted.get(user, []):  # its message may be gone, if others have written much during an outage
                 return
-            self.state.posted[user] = [*posted, post_id][-HISTORY:]
+            posted[user] = [*posted.pop(user, []), post_id][-HISTORY:]
+            if len(posted) > HISTORY:
+                del posted[next(iter(posted))]  # the user who has been silent longest
             if text.endswith(("?", "\N{ARABIC QUESTION MARK}", "\N{FULLWIDTH QUESTION MARK}")):
                 # The timer is saved together with the question.
                 answer_id = f"bot/{message.id}"

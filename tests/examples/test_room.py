@@ -52,6 +52,25 @@ def test_post_that_is_repeated_after_others_have_pushed_it_out_does_not_return()
     simulate(scenario, seed=1)
 
 
+def test_room_forgets_the_ids_of_the_user_who_has_been_silent_longest_also_after_a_deploy():
+    async def scenario(sim):
+        async def post(user, post_id):
+            with CALLER.set(Caller("acme", user)):
+                await room.post(post_id, "hi")
+
+        async with lobby(sim) as (cluster, _, room):
+            for user in ("ann", "bob", *map(str, range(HISTORY - 2))):
+                await post(user, "1")
+            await post("ann", "2")
+            await cluster.start("node-2")
+            await cluster.stop("node-1")
+            for user in ("newcomer", "ann", "bob"):
+                await post(user, "1")
+            assert [message.author for message in (await room.snapshot()).messages[-2:]] == ["newcomer", "bob"]
+
+    simulate(scenario, seed=1)
+
+
 def test_connection_without_visits_goes_offline_also_after_a_deploy():
     async def scenario(sim):
         async with lobby(sim) as (cluster, _, room):
