@@ -17,6 +17,8 @@ pytestmark = [pytest.mark.servers, pytest.mark.timeout(300)]
 HTML = "<img src=x onerror=alert(1)><b>hi</b>"
 ARABIC = "مرحبا"
 PHONE = {"width": 390, "height": 720}
+BLOCK_STORAGE = "Object.defineProperty(window, 'localStorage', { get() { throw new DOMException('', 'SecurityError') } })"
+FILL_STORAGE = "for (let n = 2 ** 22; n; n >>= 1) try { localStorage.setItem(n, 'x'.repeat(n)) } catch {}"
 
 
 @pytest.fixture(scope="module")
@@ -83,8 +85,7 @@ def test_page_shows_the_loss_of_its_node_and_continues_on_the_next_one_with_post
 
         node.process.kill()
         say(page, "Anybody there")
-        for each in (page, bob):  # long before a call of the gateway fails
-            expect(each.get_by_role("status")).to_have_text("reconnecting", timeout=15_000)
+        expect_status("reconnecting", page, bob)
         expect(waiting(page)).to_have_text(["Anybody there"])
 
         servers.node()
@@ -102,12 +103,14 @@ def test_page_shows_a_silent_cut_and_replaces_its_dead_connection(page, gateway)
         bob = meet(page, proxy.port, gateway.port)
 
         portal.call(proxy.leave_unread)
+        portal.call(proxy.hold)
         say(page, "from ann")
         expect(waiting(page)).to_have_text(["from ann"])
         say(bob, "from bob")
         expect_status("reconnecting", page)
         expect_status("online: ann, bob", bob)
 
+        portal.call(proxy.heal)  # only for new connections
         expect_posts(["from bob", "from ann"], page, bob)
         expect_status("online: ann, bob", page)
 
@@ -130,6 +133,14 @@ def test_posts_that_wait_outlast_a_reload_and_appear_once(page, servers, gateway
     page.reload()
     expect_posts([*texts, "four"], page)
     assert dialogs == ["beforeunload"]
+
+
+@pytest.mark.parametrize("script", [BLOCK_STORAGE, FILL_STORAGE], ids=["blocked", "full"])
+def test_page_works_without_storage(page, gateway, script):
+    page.add_init_script(script)
+    bob = meet(page, gateway.port, gateway.port)
+    say(page, "hi")
+    expect_posts(["hi"], page, bob)
 
 
 def test_answer_continues_through_a_restart_of_the_gateway(page, servers):
@@ -169,19 +180,21 @@ def test_list_follows_in_a_turned_phone_and_leaves_a_reader_of_older_posts_alone
     say(page, *map(str, range(10)))
     expect(posts(bob)).to_have_count(10)
     bob.set_viewport_size({"width": 720, "height": 390})
-    say(page, "Can you count to 999?")
-    expect(posts(bob).last).to_contain_text("1 2 3")
+    say(page, "Can you count to 2?")
+    expect(posts(bob).last).to_have_text("1 2")
     expect(posts(bob).last).to_be_in_viewport()
 
     older = posts(bob).nth(3)
     older.scroll_into_view_if_needed()
     older.select_text()
     place = older.bounding_box()
-    say(page, "later")
-    expect(posts(bob).last).to_have_text("later")
+    say(page, "Can you count to 3?")
+    expect(posts(bob).last).to_have_text("1 2 3")
     assert older.bounding_box() == pytest.approx(place, abs=1)
     assert bob.evaluate("getSelection().toString()") == "3"
 
+    bob.get_by_role("main").press("End")
+    assert bob.get_by_role("main").evaluate("list => list.scrollTop") == 0
     bob.get_by_role("main").evaluate("list => list.scrollTo(0, -20)")  # almost the end
     bob.wait_for_function("document.querySelector('main').scrollTop === 0")
 
