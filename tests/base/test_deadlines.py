@@ -45,6 +45,15 @@ def test_closed_entries_are_removed_from_the_heap() -> None:
     assert (len(heap), heap.earliest) == (0, math.inf)
 
 
+def test_entry_replaces_a_closed_previous_one() -> None:
+    heap: DeadlineHeap[Entry] = DeadlineHeap()
+    first = Entry(1.0)
+    heap.add(first.deadline, first)
+    first.closed = True
+    heap.add(2.0, Entry(2.0))
+    assert (len(heap), heap.earliest) == (1, 2.0)
+
+
 class HeapMachine(RuleBasedStateMachine):
     """Compares the heap with a plain list."""
 
