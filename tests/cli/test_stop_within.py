@@ -1,7 +1,5 @@
 """L46 in real processes: after SIGTERM, ``node --stop-within`` saves and exits in time, despite endless work."""
 
-import atexit
-import gc
 import os
 import sqlite3
 import sys
@@ -116,22 +114,18 @@ def test_time_counts_from_the_signal_that_cancels_a_start(node: Node) -> None:
     assert_saves_and_exits(node, 0)
 
 
-def report_exit() -> None:
-    print(f"the last collection is {'skipped' if gc.get_freeze_count() > 10_000 else 'made'}", flush=True)
+left_open = []
 
 
-if "REPORTS_EXIT" in os.environ:  # at the import, so that the supervisor of workers reports, too
-    atexit.register(report_exit)
+def start_writing(system: ClusteredActorSystem) -> None:
+    file = Path(os.environ["FOLDER"], "lines").open("w")  # noqa: SIM115
+    file.write("last line")
+    left_open.extend([file, left_open])  # only the garbage collector closes it
+    print("the line is written", flush=True)
 
 
-def start_idle(system: ClusteredActorSystem) -> None:
-    print("the node is idle", flush=True)
-
-
-@pytest.mark.parametrize(("limit", "collection"), long_after(1, [(1, "skipped"), (60, "made")]))
-def test_processes_skip_their_last_garbage_collection_only_if_time_is_short(node: Node, limit: int, collection: str) -> None:
-    options = ["--workers=1", f"--store={node.folder / 'db'}", f"--stop-within={limit}"]
-    node.start(f"{__name__}:start_idle", *options, REPORTS_EXIT="1")
-    node.logged("the node is idle")
+def test_exit_flushes_open_files_however_little_time_is_left(node: Node) -> None:
+    node.start(f"{__name__}:start_writing", "--port=0", "--stop-within=1")
+    node.logged("the line is written")
     assert_saves_and_exits(node, 0)
-    assert node.log.count(f"the last collection is {collection}") == 2
+    assert (node.folder / "lines").read_text() == "last line"
