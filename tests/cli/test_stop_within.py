@@ -114,7 +114,7 @@ def test_time_counts_from_the_signal_that_cancels_a_start(node: Node) -> None:
     assert_saves_and_exits(node, 0)
 
 
-left_open = []
+left_open: list[object] = []
 
 
 def start_writing(system: ClusteredActorSystem) -> None:
@@ -129,3 +129,16 @@ def test_exit_flushes_open_files_however_little_time_is_left(node: Node) -> None
     node.logged("the line is written")
     assert_saves_and_exits(node, 0)
     assert (node.folder / "lines").read_text() == "last line"
+
+
+def report_limit(system: ClusteredActorSystem) -> None:
+    settings = system._runtime.all_settings  # pyright: ignore[reportPrivateUsage] # the alternative is a timed test
+    print(f"the limit is {settings.shutdown.stop_within}", flush=True)
+
+
+@pytest.mark.long
+def test_workers_leave_their_supervisor_time_to_exit(node: Node) -> None:
+    node.start(f"{__name__}:report_limit", "--workers=1", f"--store={node.folder / 'db'}", "--stop-within=10")
+    node.logged("the limit is")
+    assert "the limit is 9.0" in node.log
+    assert_saves_and_exits(node, 0)
