@@ -355,3 +355,21 @@ async def test_message_sent_near_the_recursion_limit_wakes_its_recipient(waits: 
             depths.append(reply)
         await wait_all_tasks_blocked()
         assert depths
+
+
+async def test_ask_near_the_recursion_limit_does_not_disable_later_timeouts() -> None:
+    """L5: the `RecursionError` may come while the ask sets the timer that serves all asks."""
+
+    async def recurse() -> None:
+        try:
+            await recurse()
+        except RecursionError:
+            await system.ask(silent, Get, timeout=0.01)
+
+    async with checked_system() as system:
+        silent = system.spawn(recorder([]))
+        await wait_all_tasks_blocked()
+        silent.tell("wake up")  # otherwise the ask would raise earlier, when it wakes the actor
+        with anyio.fail_after(5), pytest.raises(AskTimeoutError):
+            await recurse()
+        await system.stop(silent, grace=0)
