@@ -73,8 +73,9 @@ async def search(visit: Visit) -> str | Variables:
     if named and not matches and named[0][0] in ("", *types):  # its page explains what is missing, or could not be read
         return link("entity", type=named[0][0], id=named[0][1])
 
-    store_error = next((each.store_error for each in (page, with_id, *entities) if each.store_error), None)
-    silent = sorted({node for each in (cluster, *entities) for node in each.silent})
+    store_errors = [page.store_error, with_id.store_error, *(entity.store_error for entity in entities)]
+    store_error = next(filter(None, store_errors), None)
+    silent = sorted({*cluster.silent, *(node for entity in entities for node in entity.silent)})
     return {"term": term, "matches": matches, "silent": silent, "store_error": store_error}
 
 
