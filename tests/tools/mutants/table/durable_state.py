@@ -319,7 +319,7 @@ MUTANTS = [
     mutant(
         "D17",
         "a planned stop does not save a kept value",
-        "durable/engine/test_kept_faults.py::test_planned_stop_stores_the_value",
+        "durable/engine/test_kept_faults.py::test_change_during_a_planned_stop_is_stored",
         ("Keeper.close", "self.row.queue(self._value)", "pass"),
     ),
     mutant(
