@@ -318,7 +318,7 @@ MUTANTS = [
     ),
     mutant(
         "D17",
-        "a planned stop does not save a kept value",
+        "a change to a kept value during a planned stop is not saved",
         "durable/engine/test_kept_faults.py::test_change_during_a_planned_stop_is_stored",
         ("Keeper.close", "self.row.queue(self._value)", "pass"),
     ),
